@@ -1,4 +1,4 @@
-"""Subclasses of clients, with a server: what examining them costs and shows, and prefixes of their own."""
+"""Client subclasses on a real server: the cost and side effects of prefix detection, and custom prefixes."""
 
 import pytest
 import redis
@@ -7,19 +7,19 @@ import redbolt
 from redbolt._base.log import warn_once
 
 
-def test_a_subclass_that_overrides_other_methods_is_examined_once(valkey, monkeypatch):
+def test_subclass_that_overrides_only_unrelated_methods_is_inspected_once(valkey, monkeypatch):
     client = type("Client", (redis.Redis,), {"hget": None, "lock": None}).from_url(valkey.url)
     redbolt.Lock(client, "first")
     monkeypatch.setattr(redbolt.Node, "from_client", None)
     assert redbolt.Lock(client, "second").nodes[0].port == valkey.port
 
 
-def test_a_tracer_does_not_see_how_a_client_is_examined(valkey, monkeypatch):
+def test_prefix_detection_is_invisible_to_a_tracer(valkey, monkeypatch):
     class Tenants(redis.Redis):
-        def execute_command(self, command, key, *words, **options):
-            return super().execute_command(command, self.tenant + key, *words, **options)
+        def execute_command(self, command, key, *arguments, **options):
+            return super().execute_command(command, self.tenant + key, *arguments, **options)
 
-    monkeypatch.setattr(redis.Redis, "execute_command", lambda *words, **options: pytest.fail("traced"))
+    monkeypatch.setattr(redis.Redis, "execute_command", lambda *arguments, **options: pytest.fail("traced"))
     client = Tenants.from_url(valkey.url)
     client.tenant = ""
     redbolt.Lock(client, "name")
@@ -28,7 +28,7 @@ def test_a_tracer_does_not_see_how_a_client_is_examined(valkey, monkeypatch):
         redbolt.Lock(client, "name")
 
 
-def test_a_client_that_prefixes_its_lock_names_itself(valkey, caplog):
+def test_prefix_may_be_in_the_name_or_the_option_but_both_logs_a_warning(valkey, caplog):
     class Tenant(redis.Redis):
         def set(self, name, *arguments, **options):
             return super().set("acme:" + name.removeprefix("acme:"), *arguments, **options)

@@ -42,19 +42,19 @@ def cluster() -> Iterator[LocalCluster]:
         redbolt.close()
 
 
-class Move:
+class SlotMove:
     """The slot of a key, and the primaries between which a test moves it."""
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.cluster, self.slot = cluster, key_slot(name.encode())
-        self.source = self.there()
+        self.source = self.current_owner()
         others = self.primaries()
         self.target = others[(others.index(self.source) + 1) % len(others)]
 
     def primaries(self) -> list[LocalNode]:
         return [node for node in self.cluster if raw(node, "ROLE")[0] == b"master"]
 
-    def there(self) -> LocalNode:
+    def current_owner(self) -> LocalNode:
         """The primary that has the slot."""
         for first, last, (_, port, *_), *_ in send_command(self.cluster[0], "CLUSTER", "SLOTS"):
             if first <= self.slot <= last:
@@ -71,7 +71,7 @@ class Move:
         self.cluster.end_move(self.slot, self.source, self.target)
 
 
-MAKES: dict[str, Callable[[Any], Any]] = {
+LOCK_FACTORIES: dict[str, Callable[[Any], Any]] = {
     "lock": lambda r: r.lock("a", 10),
     "lock with a fence": lambda r: r.lock("b", 10, fence=True),
     "reentrant lock": lambda r: r.reentrant_lock("c", 10),
@@ -93,7 +93,7 @@ def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalC
         assert token is not None
         assert locker.acquire(key, retry_times=2, retry_delay=0.001) is None
 
-        move = Move(cluster, f"by key:{key}")
+        move = SlotMove(cluster, f"by key:{key}")
         move.begin()
         move.keys()
         assert locker.extend(key, token, 600)
@@ -104,7 +104,9 @@ def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalC
 
 
 @on_loop
-async def test_a_locker_for_tasks_hands_its_lock_over(engine_kind: str, cluster: LocalCluster) -> None:
+async def test_locker_token_can_be_resumed_by_a_lock_in_tasks(
+    engine_kind: str, cluster: LocalCluster
+) -> None:
     options: dict[str, Any] = {"prefix": "by task:", "engine": engine_kind, "node_timeout": PATIENT}
     locker = redbolt.asyncio.Locker(cluster.url, **options)
     for key in LOCKER_KEYS:
@@ -122,7 +124,7 @@ async def test_a_locker_for_tasks_hands_its_lock_over(engine_kind: str, cluster:
     await redbolt.asyncio.close()
 
 
-def test_a_lock_resumes_from_a_locker_on_a_client(engine_kind: str, cluster: LocalCluster) -> None:
+def test_lock_resumes_a_lockers_token_on_a_cluster_client(engine_kind: str, cluster: LocalCluster) -> None:
     with redis.RedisCluster(cluster[0].host, cluster[0].port) as client:
         locker = pickle.loads(pickle.dumps(redbolt.Locker(client, engine=engine_kind, node_timeout=PATIENT)))
         token = locker.acquire("export:17")
@@ -132,10 +134,12 @@ def test_a_lock_resumes_from_a_locker_on_a_client(engine_kind: str, cluster: Loc
         assert not client.exists("export:17")
 
 
-@pytest.mark.parametrize("what", MAKES)
-def test_each_type_of_lock(engine_kind: str, what: str, cluster: LocalCluster) -> None:
-    """It is held by one at a time, and the next one gets it."""
-    r, make = redbolt.connect(cluster.url, engine=engine_kind), MAKES[what]
+@pytest.mark.parametrize("lock_type", LOCK_FACTORIES)
+def test_each_lock_type_is_exclusive_on_a_cluster(
+    engine_kind: str, lock_type: str, cluster: LocalCluster
+) -> None:
+    """The lock has one holder at a time, and a waiter acquires it after the release."""
+    r, make = redbolt.connect(cluster.url, engine=engine_kind), LOCK_FACTORIES[lock_type]
 
     def use() -> bool:
         with make(r) as lock:
@@ -144,13 +148,15 @@ def test_each_type_of_lock(engine_kind: str, what: str, cluster: LocalCluster) -
     with make(r) as lock:
         assert not InBackground(lambda: make(r).acquire(blocking=False)).result()
         waiting = InBackground(use)
-        if what not in ("several locks", "fair lock"):
+        if lock_type not in ("several locks", "fair lock"):
             eventually(lambda: lock._wait_queue.waiters)
     assert waiting.result()
 
 
-def test_a_user_without_cluster_slots(engine_kind: str, cluster: LocalCluster) -> None:
-    """Waiting does not help, so it is an error at once."""
+def test_user_without_permission_for_cluster_slots_gets_setup_error(
+    engine_kind: str, cluster: LocalCluster
+) -> None:
+    """Waiting would not help, so even a blocking acquire fails immediately."""
     for node in cluster:
         send_command(node, "ACL", "SETUSER", "ann", "on", ">secret", "~*", "+@all", "-cluster|slots")
     lock = Lock(cluster.url.replace("://", "://ann:secret@"), "name", engine=engine_kind)
@@ -158,7 +164,9 @@ def test_a_user_without_cluster_slots(engine_kind: str, cluster: LocalCluster) -
         lock.acquire(blocking_timeout=5)
 
 
-def test_clients_of_a_cluster(engine_kind: str, cluster: LocalCluster) -> None:
+def test_cluster_clients_and_cluster_url_refer_to_the_same_lock(
+    engine_kind: str, cluster: LocalCluster
+) -> None:
     first = cluster[0]
     for client in (
         redis.RedisCluster(first.host, first.port),
@@ -192,11 +200,11 @@ def test_class_name_does_not_decide_a_cluster_clients_library(engine_kind, clust
     assert not isinstance(caught.value, valkey.exceptions.LockError)
 
 
-def test_one_round_trip_for_each_slot(engine_kind: str, cluster: LocalCluster) -> None:
+def test_multi_lock_runs_one_script_per_slot(engine_kind: str, cluster: LocalCluster) -> None:
     r = redbolt.connect(cluster.url, engine=engine_kind)
     names = ("{one}a", "{two}a", "{one}b", "{two}b", "{one}c")
 
-    def scripts() -> int:
+    def script_calls() -> int:
         found = [raw(node, "INFO", "commandstats") for node in cluster]
         return sum(
             one.get(f"cmdstat_{name}", {}).get("calls", 0) for one in found for name in ("eval", "evalsha")
@@ -204,13 +212,13 @@ def test_one_round_trip_for_each_slot(engine_kind: str, cluster: LocalCluster) -
 
     with r.multi_lock(*names, timeout=10):  # the servers know the scripts now
         pass
-    before = scripts()
+    before = script_calls()
     with r.multi_lock(*names, timeout=10):
-        assert scripts() == before + 2
+        assert script_calls() == before + 2
         assert r.lock("{two}b").locked()
 
 
-def test_data_in_the_slot_of_its_lock(engine_kind: str, cluster: LocalCluster) -> None:
+def test_transaction_keys_must_be_in_the_slot_of_their_lock(engine_kind: str, cluster: LocalCluster) -> None:
     lock = Lock(cluster.url, "{42}:lock", 10, engine=engine_kind)
     with lock.transaction("{42}:stock") as tx:
         tx["{42}:stock"] = int(tx["{42}:stock"] or 0) + 1
@@ -220,12 +228,14 @@ def test_data_in_the_slot_of_its_lock(engine_kind: str, cluster: LocalCluster) -
         lock.transaction("stock")
 
 
-# ---- slots that move ----
+# ---- slot migration ----
 
 
-def test_a_slot_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
-    """Locks are acquired where the slot goes to, and released there."""
-    move = Move(cluster, f"way {engine_kind}")
+def test_new_lock_in_a_migrating_slot_is_placed_on_the_target(
+    engine_kind: str, cluster: LocalCluster
+) -> None:
+    """Locks are acquired, extended and released on the server that imports the slot."""
+    move = SlotMove(cluster, f"way {engine_kind}")
     with Lock(cluster.url, f"way {engine_kind}", 10, engine=engine_kind):
         pass
     move.begin()
@@ -243,10 +253,10 @@ def test_a_slot_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
 
 
 @pytest.mark.slow
-def test_connections_while_a_slot_is_on_its_way(engine_kind: str, cluster: LocalCluster) -> None:
-    """They stay: a new one would lead to the same server, and costs much with TLS."""
+def test_connections_are_reused_while_a_slot_migrates(engine_kind: str, cluster: LocalCluster) -> None:
+    """A new connection would reach the same server, and is expensive with TLS."""
     name = f"connections {engine_kind}"
-    lock, move = Lock(cluster.url, name, 10, engine=engine_kind), Move(cluster, name)
+    lock, move = Lock(cluster.url, name, 10, engine=engine_kind), SlotMove(cluster, name)
 
     def received() -> int:
         return int(raw(move.source, "INFO", "stats")["total_connections_received"])
@@ -265,12 +275,12 @@ def test_connections_while_a_slot_is_on_its_way(engine_kind: str, cluster: Local
 
 
 @pytest.mark.parametrize("tasks", [False, True], ids=["threads", "tasks"])
-def test_an_interrupted_acquire_whose_slot_is_on_its_way(
+def test_interrupted_acquire_in_a_migrating_slot_is_undone_on_the_target(
     engine_kind: str, tasks: bool, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It leaves nothing on the server to which the slot goes."""
+    """No key remains on the server that imports the slot."""
     name = f"undone {engine_kind} {tasks}"
-    move, granted = Move(cluster, name), []
+    move, granted = SlotMove(cluster, name), []
 
     def interrupt(*args: Any) -> None:
         granted.append(send_command(move.target, "CLUSTER", "COUNTKEYSINSLOT", move.slot))
@@ -284,8 +294,8 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
 
     move.begin()
     try:
-        with monkeypatch.context() as late, pytest.raises(KeyboardInterrupt):
-            late.setattr(events, "observers", (interrupt,))
+        with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+            patch.setattr(events, "observers", (interrupt,))
             if tasks:
                 asyncio.run(acquire())
             else:
@@ -296,29 +306,31 @@ def test_an_interrupted_acquire_whose_slot_is_on_its_way(
         move.end()
 
 
-def test_no_time_left_to_go_to_the_other_server(
+def test_moved_reply_with_no_time_left_fails_only_the_current_attempt(
     engine_kind: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That is no fault of the set-up: the next try goes there."""
+    """This is not a SetupError: the next attempt goes to the new server."""
     name = f"late {engine_kind}"
-    lock, move = Lock(cluster.url, name, engine=engine_kind), Move(cluster, name)
+    lock, move = Lock(cluster.url, name, engine=engine_kind), SlotMove(cluster, name)
     with lock:
         pass
     move.begin()
     move.end()
     next_retry = SlotEngine.next_retry
-    with monkeypatch.context() as late:
-        late.setattr(SlotEngine, "next_retry", lambda engine, votes, *limits: next_retry(engine, votes, 0, 0))
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            SlotEngine, "next_retry", lambda engine, votes, *limits: next_retry(engine, votes, 0, 0)
+        )
         with pytest.raises(NodesUnavailable, match="MOVED"):
             lock.acquire(blocking=False)
         assert lock.acquire(blocking=False)
     lock.release()
 
 
-def test_a_server_that_names_no_hosts(engine_kind: str, cluster: LocalCluster) -> None:
-    """Redirections then lead to another port of the same host."""
+def test_redirection_without_a_host_name_is_followed(engine_kind: str, cluster: LocalCluster) -> None:
+    """Such a redirection leads to another port of the same host."""
     name = f"no host {engine_kind}"
-    lock, move = Lock(cluster.url, name, engine=engine_kind), Move(cluster, name)
+    lock, move = Lock(cluster.url, name, engine=engine_kind), SlotMove(cluster, name)
     with lock:
         pass
     for node in cluster:
@@ -335,9 +347,9 @@ def test_a_server_that_names_no_hosts(engine_kind: str, cluster: LocalCluster) -
             send_command(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "ip")
 
 
-def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A server that does not answer keeps no other thread waiting."""
-    known, asked, answer = Cluster(Node.from_url("cluster://a")), threading.Event(), threading.Event()
+def test_redirection_is_recorded_while_a_slot_refresh_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A server that does not answer CLUSTER SLOTS blocks no other thread."""
+    topology, asked, answer = Cluster(Node.from_url("cluster://a")), threading.Event(), threading.Event()
 
     def read_slots(*args: Any) -> list[Any]:
         asked.set()
@@ -345,11 +357,11 @@ def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytes
         return []
 
     monkeypatch.setattr("redbolt._engine.cluster.read_slots", read_slots)
-    refreshing = InBackground(known.refresh)
+    refreshing = InBackground(topology.refresh)
     try:
         assert asked.wait(10)
-        InBackground(lambda: known.assign_slot(7, ("b", 1))).result()
-        assert known.shard_of(7).address == ("b", 1)
+        InBackground(lambda: topology.assign_slot(7, ("b", 1))).result()
+        assert topology.shard_of(7).address == ("b", 1)
     finally:
         answer.set()
     refreshing.result()
@@ -357,8 +369,8 @@ def test_redirections_while_servers_are_asked_for_their_slots(monkeypatch: pytes
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["cluster", "clusters"])
-def test_a_server_of_a_cluster_that_does_not_answer(scheme: str) -> None:
-    """It is given up soon, also with TLS, so that another one can be asked."""
+def test_slot_refresh_gives_up_quickly_on_a_silent_server(scheme: str) -> None:
+    """The timeout is short, also with TLS, so that another server can be tried."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         node = Node.from_url(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}")
         begun = time.monotonic()
@@ -367,9 +379,9 @@ def test_a_server_of_a_cluster_that_does_not_answer(scheme: str) -> None:
         assert time.monotonic() - begun < 3 * SLACK
 
 
-def test_an_undo_on_a_server_that_has_lost_the_slot() -> None:
-    """It is repeated once, on the next connection, which may come late or slowly. Else connections would be
-    replaced again and again, until the lease ends.
+def test_undo_on_a_server_that_lost_the_slot_reconnects_only_once() -> None:
+    """The undo is retried once, on the next connection, which may open late or slowly. Otherwise connections
+    would be replaced repeatedly until the lease ends.
     """
     node, second = NodeState(0, Node("127.0.0.1"), lambda: None, lambda _: None), 1_000_000_000
     begun = 1000 * second
@@ -382,12 +394,12 @@ def test_an_undo_on_a_server_that_has_lost_the_slot() -> None:
 
 
 @pytest.mark.slow
-def test_a_lease_whose_slot_moves(engine_kind: str, cluster: LocalCluster) -> None:
-    """It is renewed before, while and after its key goes to another server, and a waiter gets it there."""
+def test_lease_is_renewed_throughout_a_slot_migration(engine_kind: str, cluster: LocalCluster) -> None:
+    """Renewals succeed before, during and after the key's move. A waiter then acquires on the new server."""
     name = f"held {engine_kind}"
-    move, lock = Move(cluster, name), Lock(cluster.url, name, 1.5, renew=True, engine=engine_kind)
+    move, lock = SlotMove(cluster, name), Lock(cluster.url, name, 1.5, renew=True, engine=engine_kind)
 
-    def is_renewed() -> None:
+    def wait_for_renewal() -> None:
         until_ns = lock.lease.valid_until_ns
         eventually(lambda: lock.lease.valid_until_ns > until_ns + 500_000_000)
         assert lock.owned()
@@ -399,35 +411,37 @@ def test_a_lease_whose_slot_moves(engine_kind: str, cluster: LocalCluster) -> No
     with lock:
         waiting = InBackground(use)
         eventually(lambda: lock._wait_queue.waiters)
-        is_renewed()
+        wait_for_renewal()
         move.begin()
-        is_renewed()
+        wait_for_renewal()
         move.keys()
-        is_renewed()
+        wait_for_renewal()
         move.end()
-        is_renewed()
+        wait_for_renewal()
     assert waiting.result()
-    assert move.there() is move.target
+    assert move.current_owner() is move.target
 
 
 @pytest.mark.slow
-def test_close_ends_the_thread_that_looks_after_leases(engine_kind: str, cluster: LocalCluster) -> None:
+def test_close_stops_the_clusters_renewal_thread(engine_kind: str, cluster: LocalCluster) -> None:
     lock = Lock(cluster.url, f"closed {engine_kind}", 600, renew=True, engine=engine_kind)
     assert lock.acquire()
-    known = lock._lock_engine._cluster
-    known.refresh()
-    thread = known._renewal_thread.thread
+    topology = lock._lock_engine._cluster
+    topology.refresh()
+    thread = topology._renewal_thread.thread
     redbolt.close()
     eventually(lambda: not thread.is_alive())
-    known.refresh()  # as by a lookup that was under way
-    assert known._renewal_thread is None
+    topology.refresh()  # simulates a lookup that was still running
+    assert topology._renewal_thread is None
 
 
 @pytest.mark.slow
-def test_another_primary(engine_kind: str, cluster: LocalCluster) -> None:
-    """A replica takes over because it was asked to. Leases go on there."""
+def test_lease_is_renewed_on_the_new_primary_after_a_manual_failover(
+    engine_kind: str, cluster: LocalCluster
+) -> None:
+    """CLUSTER FAILOVER promotes a replica. Held leases and new locks use the new primary."""
     name = f"primary {engine_kind}"
-    move = Move(cluster, name)
+    move = SlotMove(cluster, name)
     replicas = [node for node in cluster if raw(node, "ROLE")[0] == b"slave"]
     [replica] = [node for node in replicas if int(raw(node, "ROLE")[2]) == move.source.port]
     with Lock(cluster.url, name, 1, renew=True, engine=engine_kind) as lock:
@@ -444,9 +458,11 @@ def test_another_primary(engine_kind: str, cluster: LocalCluster) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 @on_loop
-async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluster: LocalCluster) -> None:
+async def test_tasks_keep_mutual_exclusion_and_renew_while_a_slot_migrates(
+    engine_kind: str, loop_kind: str, cluster: LocalCluster
+) -> None:
     name = f"tasks {engine_kind} {loop_kind}"
-    move, inside = Move(cluster, name), 0
+    move, inside = SlotMove(cluster, name), 0
 
     async def use() -> None:
         nonlocal inside
@@ -464,7 +480,7 @@ async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluste
     held = redbolt.asyncio.Lock(cluster.url, name, 0.6, renew=True, engine=engine_kind)
     with check_of_time(redbolt.LockLost):
         async with held:
-            back = Move(cluster, name)
+            back = SlotMove(cluster, name)
             for step in (back.begin, back.keys, back.end):
                 await asyncio.to_thread(step)
             renewed = held.lease.renewal.renewed
@@ -478,15 +494,15 @@ async def test_tasks_while_a_slot_moves(engine_kind: str, loop_kind: str, cluste
 
 @pytest.fixture
 def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
-    """Set when a caller is told to wait for the move of a slot."""
+    """An event that is set when a caller starts to wait for a slot migration."""
     event = threading.Event()
 
-    def pause(original: Any, until_ns: int) -> Any:
+    def record_backoff(original: Any, until_ns: int) -> Any:
         event.set()
         return original(until_ns)
 
-    monkeypatch.setattr("redbolt._engine.slot_engine.sleep_until", partial(pause, sleep_until))
-    monkeypatch.setattr("redbolt._engine.redirected_commands.Sleep", partial(pause, Sleep))
+    monkeypatch.setattr("redbolt._engine.slot_engine.sleep_until", partial(record_backoff, sleep_until))
+    monkeypatch.setattr("redbolt._engine.redirected_commands.Sleep", partial(record_backoff, Sleep))
     return event
 
 
@@ -502,9 +518,11 @@ def fence(r: Any, name: str) -> int:
 
 
 @pytest.mark.parametrize("use", [sell, fence])
-def test_data_that_has_not_moved_yet(engine_kind, use, cluster, redirected) -> None:
+def test_call_waits_for_the_migration_if_its_data_keys_have_not_moved(
+    engine_kind, use, cluster, redirected
+) -> None:
     r, name = redbolt.connect(cluster.url, engine=engine_kind), f"{{{use.__name__} {engine_kind}}}"
-    before, move = use(r, name), Move(cluster, name)
+    before, move = use(r, name), SlotMove(cluster, name)
     move.begin()
     redirected.clear()
     caller = InBackground(lambda: use(r, name))
@@ -514,10 +532,12 @@ def test_data_that_has_not_moved_yet(engine_kind, use, cluster, redirected) -> N
     assert caller.result() > before
 
 
-def test_a_semaphore_whose_keys_are_apart(engine_kind, cluster, redirected) -> None:
+def test_semaphore_waits_for_the_migration_if_its_keys_are_on_two_servers(
+    engine_kind, cluster, redirected
+) -> None:
     """A second set of permits on the new server would abort the reshard."""
     name = f"apart {engine_kind}"
-    move, make = Move(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=engine_kind)
+    move, make = SlotMove(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=engine_kind)
 
     def use() -> int:
         with make():
@@ -535,11 +555,11 @@ def test_a_semaphore_whose_keys_are_apart(engine_kind, cluster, redirected) -> N
     assert make().available() == 5
 
 
-# ---- names, logins and removed servers ----
+# ---- names, credentials and removed servers ----
 
 
 @pytest.mark.parametrize("name", ["task:{}", "a{b", "a}b", "{}{a}"])
-def test_braces_that_are_no_hash_tag(engine_kind, name, cluster) -> None:
+def test_multi_key_locks_reject_names_with_empty_or_unpaired_braces(engine_kind, name, cluster) -> None:
     r = redbolt.connect(cluster.url, engine=engine_kind)
     for use in (
         r.reentrant_lock,
@@ -558,41 +578,47 @@ def test_braces_that_are_no_hash_tag(engine_kind, name, cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_stopped", [False, True])
-def test_a_removed_server_and_a_missing_password(engine_kind, is_stopped, clock) -> None:
-    """The process was idle meanwhile, so no server has redirected it."""
+def test_lock_survives_a_removed_server_and_a_missing_password_raises_setup_error(
+    engine_kind, is_stopped, clock
+) -> None:
+    """The process is idle during the removal, so it gets no redirection."""
     with LocalCluster(3, 0, node_timeout=10, config=("--cluster-allow-replica-migration", "no")) as small:
-        gone, heir, other = small
+        removed, new_owner, other = small
         lock = Lock(small.url, "b", 60, engine=engine_kind)
         with lock:
-            assert raw(gone, "EXISTS", "b")
-        name = small.id_of(gone)
-        for node in (heir, other):
+            assert raw(removed, "EXISTS", "b")
+        name = small.id_of(removed)
+        for node in (new_owner, other):
             send_command(node, "CLUSTER", "FORGET", name)
-        send_command(gone, "CLUSTER", "RESET")
-        send_command(heir, "CLUSTER", "ADDSLOTSRANGE", 0, 5460)
-        eventually(lambda: all(cluster_info(node)["cluster_state"] == "ok" for node in (heir, other)), 20)
+        send_command(removed, "CLUSTER", "RESET")
+        send_command(new_owner, "CLUSTER", "ADDSLOTSRANGE", 0, 5460)
+        eventually(
+            lambda: all(cluster_info(node)["cluster_state"] == "ok" for node in (new_owner, other)), 20
+        )
         if is_stopped:
-            gone.kill()
-        clock(1)  # slots that were read within a tenth of a second are not asked for again
+            removed.kill()
+        clock(1)  # the slot map is refreshed at most every 0.1 s
         assert lock.acquire(blocking=False)
-        assert raw(heir, "EXISTS", "b")
+        assert raw(new_owner, "EXISTS", "b")
         lock.release()
-        send_command(heir, "CONFIG", "SET", "requirepass", "example")
+        send_command(new_owner, "CONFIG", "SET", "requirepass", "example")
         with pytest.raises(SetupError):
-            Lock(f"cluster://{heir.host}:{heir.port}", "b", engine=engine_kind).acquire(blocking_timeout=5)
+            Lock(f"cluster://{new_owner.host}:{new_owner.port}", "b", engine=engine_kind).acquire(
+                blocking_timeout=5
+            )
 
 
 @pytest.mark.parametrize("base", [redis.RedisCluster, valkey.ValkeyCluster, redis.asyncio.RedisCluster])
-def test_a_cluster_client_that_changes_keys(cluster, base, caplog):
+def test_prefixing_cluster_client_warns_for_locks_and_raises_for_transactions(cluster, base, caplog):
     class Prefixing(base):
         tenant = "shop:"
 
-        def execute_command(self, *words, **options):
-            if words[0] == "SET":
-                words = ("SET", self.tenant + words[1], *words[2:])
-            return super().execute_command(*words, **options)
+        def execute_command(self, *arguments, **options):
+            if arguments[0] == "SET":
+                arguments = ("SET", self.tenant + arguments[1], *arguments[2:])
+            return super().execute_command(*arguments, **options)
 
-    async def is_on_its_key(name):
+    async def uses_unprefixed_key(name):
         async with redbolt.asyncio.Lock(client, name):
             return Lock(f"cluster://{cluster[0].host}:{cluster[0].port}", name.encode()).locked()
 
@@ -600,7 +626,7 @@ def test_a_cluster_client_that_changes_keys(cluster, base, caplog):
     client = Prefixing(cluster[0].host, cluster[0].port, encoding="latin-1")
     lock = redbolt.asyncio.Lock(client, "{a}", prefix="shop:")
     assert not caplog.messages
-    assert [asyncio.run(is_on_its_key(name)) for name in ("name", "größe")] == [True, True]
+    assert [asyncio.run(uses_unprefixed_key(name)) for name in ("name", "größe")] == [True, True]
     assert ["do not exclude one another" in message for message in caplog.messages] == [True]
     with pytest.raises(ValueError, match=r"'shop:\{a\}:stock'"):
         lock.transaction("{a}:stock")

@@ -1,4 +1,4 @@
-"""After a failover or the move of a name, the locks of a cluster go on at the right server."""
+"""After a failover or a DNS change, cluster locks continue on the right server."""
 
 import socket
 import threading
@@ -21,11 +21,11 @@ from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
-LIMIT = 20
+TIMEOUT = 20
 TAG = "{b}"  # its slot belongs to the first primary
 LEASE = 600
 
-MAKES = {
+LOCK_FACTORIES = {
     "lock": lambda r, name: r.lock(name, LEASE),
     "lock with a fence": lambda r, name: r.lock(name, LEASE, fence=True),
     "reentrant lock": lambda r, name: r.reentrant_lock(name, LEASE),
@@ -50,29 +50,31 @@ class Failover:
 
     def __init__(self, cluster, proxy):
         self.cluster, self.proxy = cluster, proxy
-        self.primary, self.heir = cluster[0], cluster[3]
-        self.follow(cluster[1])
+        self.primary, self.replica = cluster[0], cluster[3]
+        self.replicate_from(cluster[1])
         routes = {address(self.primary): address(proxy)}
-        seeds = ClusterSeeds((address(proxy),), lambda place: routes.get(place, place))
+        seeds = ClusterSeeds((address(proxy),), lambda addr: routes.get(addr, addr))
         self.node = replace(Node.from_url(cluster.url), discovery=seeds)
 
-    def follow(self, primary):
-        """Make the heir a replica of this primary."""
-        send_command(self.heir, "CLUSTER", "REPLICATE", self.cluster.id_of(primary))
-        eventually(lambda: raw(self.heir, "ROLE")[2:4] == [primary.port, b"connected"], LIMIT)
+    def replicate_from(self, primary):
+        """Make the replica follow this primary."""
+        send_command(self.replica, "CLUSTER", "REPLICATE", self.cluster.id_of(primary))
+        eventually(lambda: raw(self.replica, "ROLE")[2:4] == [primary.port, b"connected"], TIMEOUT)
 
-    def taken(self):
-        """The locks that the heir has a holder for."""
-        keys = {key.decode() for key in raw(self.heir, "KEYS", "*")}
-        holders = {what: f"{TAG}{what}" for what in MAKES} | {"semaphore": f"{TAG}semaphore:timeout"}
-        return {what for what, key in holders.items() if key in keys}
+    def held_locks(self):
+        """The lock types that are held on the replica."""
+        keys = {key.decode() for key in raw(self.replica, "KEYS", "*")}
+        holders = {lock_type: f"{TAG}{lock_type}" for lock_type in LOCK_FACTORIES} | {
+            "semaphore": f"{TAG}semaphore:timeout"
+        }
+        return {lock_type for lock_type, key in holders.items() if key in keys}
 
     def take_over(self):
-        """Promote the heir, and wait until the other servers agree."""
-        send_command(self.heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+        """Promote the replica, and wait until the other servers agree."""
+        send_command(self.replica, "CLUSTER", "FAILOVER", "TAKEOVER")
         for server in self.cluster:
             if server is not self.primary:
-                eventually(lambda: first_primary(server) == self.heir.port, LIMIT)  # noqa: B023
+                eventually(lambda: first_primary(server) == self.replica.port, TIMEOUT)  # noqa: B023
 
 
 def first_primary(server):
@@ -87,15 +89,15 @@ def failover():
         redbolt.close()
 
 
-def used_locks(actors, failover):
+def warmed_up_locks(actors, failover):
     """A lock of each type with its own actor. Their first use reads the slots, before there is a replica."""
     api = redbolt if actors.api == "threads" else redbolt.asyncio
     r = api.connect(failover.node, engine=actors.engine_kind)
-    pairs = [(actors.new(), make(r, f"{TAG}{what}")) for what, make in MAKES.items()]
+    pairs = [(actors.new(), make(r, f"{TAG}{lock_type}")) for lock_type, make in LOCK_FACTORIES.items()]
     for actor, lock in pairs:
         assert actor.do(lock.acquire)
         actor.do(lock.release)
-    failover.follow(failover.primary)
+    failover.replicate_from(failover.primary)
     return pairs
 
 
@@ -103,11 +105,11 @@ def used_locks(actors, failover):
 @pytest.mark.gate
 @pytest.mark.parametrize("is_silent", [False, True], ids=["killed", "silent"])
 @each_way
-def test_releases_reach_a_new_primary_that_was_not_in_the_map(actors, is_silent, failover):
-    pairs = used_locks(actors, failover)
+def test_releases_reach_a_new_primary_that_was_not_in_the_slot_map(actors, is_silent, failover):
+    pairs = warmed_up_locks(actors, failover)
     for actor, lock in pairs:
         assert actor.do(lock.acquire)
-    eventually(lambda: failover.taken() == set(MAKES), LIMIT)
+    eventually(lambda: failover.held_locks() == set(LOCK_FACTORIES), TIMEOUT)
 
     if is_silent:
         failover.proxy.swallow()
@@ -116,81 +118,85 @@ def test_releases_reach_a_new_primary_that_was_not_in_the_map(actors, is_silent,
     failover.primary.kill()
     for call in [actor.start(lock.release) for actor, lock in pairs]:
         with pytest.raises(ReleaseUnconfirmed):
-            call.result(LIMIT)
+            call.result(TIMEOUT)
     failover.take_over()
 
-    eventually(lambda: not failover.taken(), LIMIT)
+    eventually(lambda: not failover.held_locks(), TIMEOUT)
 
 
 @pytest.mark.slow
 @each_way
-def test_attempts_are_undone_on_a_new_primary_that_was_not_in_the_map(actors, failover):
-    pairs = used_locks(actors, failover)
+def test_attempts_are_undone_on_a_new_primary_that_was_not_in_the_slot_map(actors, failover):
+    pairs = warmed_up_locks(actors, failover)
     failover.proxy.hold("down")
     calls = [actor.start(lambda lock=lock: lock.acquire(blocking=False)) for actor, lock in pairs]
-    eventually(lambda: failover.taken() == set(MAKES), LIMIT)
+    eventually(lambda: failover.held_locks() == set(LOCK_FACTORIES), TIMEOUT)
 
     failover.primary.kill()
     failover.take_over()
     failover.proxy.close()
     for (actor, lock), call in zip(pairs, calls, strict=True):
         with suppress(NodesUnavailable):
-            if call.result(LIMIT):  # it was repeated on the new primary
+            if call.result(TIMEOUT):  # the attempt was retried on the new primary
                 actor.do(lock.release)
 
-    eventually(lambda: not failover.taken(), LIMIT)
+    eventually(lambda: not failover.held_locks(), TIMEOUT)
 
 
-# ---- which shard a group of servers continues ----
+# ---- matching shards to servers after a topology change ----
 
 A, B, C, D = [("127.0.0.1", port) for port in range(1, 5)]
 
 
 @pytest.fixture
-def report(monkeypatch):
-    """``report(cluster, A=(0, 99))`` has a cluster read that these primaries have these slots."""
+def report_slots(monkeypatch):
+    """``report_slots(cluster, A=(0, 99))`` refreshes a cluster from a fake map of primaries to slot
+    ranges.
+    """
 
-    def report(cluster, **slots):
-        places = dict(zip("ABCD", (A, B, C, D), strict=True))
-        groups = [Group(places[name], frozenset([places[name]]), (span,)) for name, span in slots.items()]
+    def report_slots(cluster, **slots):
+        addresses = dict(zip("ABCD", (A, B, C, D), strict=True))
+        groups = [
+            Group(addresses[name], frozenset([addresses[name]]), (span,)) for name, span in slots.items()
+        ]
         monkeypatch.setattr("redbolt._engine.cluster.read_slots", lambda *arguments: groups)
         cluster.refresh()
 
-    return report
+    return report_slots
 
 
 @pytest.fixture
-def known(report):
+def topology(report_slots):
     cluster = Cluster(Node.from_url("cluster://127.0.0.1:1"))
-    report(cluster, A=(0, 99), B=(100, 16383))
+    report_slots(cluster, A=(0, 99), B=(100, 16383))
     return cluster
 
 
-def test_a_redirection_to_an_unknown_server_does_not_split_a_shard(known, report):
-    shard = known.shard_of(0)
-    assert not known.redirect(0, C)
-    report(known, C=(0, 99), B=(100, 16383))
-    assert (known.shard_of(0), shard.address) == (shard, C)
+def test_a_redirection_to_an_unknown_server_does_not_split_a_shard(topology, report_slots):
+    shard = topology.shard_of(0)
+    assert not topology.redirect(0, C)
+    report_slots(topology, C=(0, 99), B=(100, 16383))
+    assert (topology.shard_of(0), shard.address) == (shard, C)
 
 
-def test_a_shard_goes_on_where_most_of_its_slots_are(known, report):
-    shard = known.shard_of(0)
-    report(known, D=(0, 9), C=(10, 99), B=(100, 16383))
-    assert (shard.address, known.shard_of(0).address) == (C, D)
+def test_shard_follows_the_server_that_gets_most_of_its_slots(topology, report_slots):
+    shard = topology.shard_of(0)
+    report_slots(topology, D=(0, 9), C=(10, 99), B=(100, 16383))
+    assert (shard.address, topology.shard_of(0).address) == (C, D)
 
 
-def test_a_drained_primary_can_take_over_another_shard(known, report):
-    shard = known.shard_of(100)
-    report(known, B=(0, 16383))
-    report(known, A=(0, 16383))
-    assert (known.shard_of(100), shard.address) == (shard, A)
+def test_a_drained_primary_can_take_over_another_shard(topology, report_slots):
+    shard = topology.shard_of(100)
+    report_slots(topology, B=(0, 16383))
+    report_slots(topology, A=(0, 16383))
+    assert (topology.shard_of(100), shard.address) == (shard, A)
 
 
-# ---- seeds that are names ----
+# ---- seeds that are host names ----
 
 
 class NameServer:
-    """Answers for the names in ``records``, each with a server, once ``is_up`` is set."""
+    """Resolves each name in ``records`` to its server. Lookups block until ``is_up`` is set."""
 
     def __init__(self, resolve):
         self.records, self.is_up, self._resolve = {}, threading.Event(), resolve
@@ -198,7 +204,7 @@ class NameServer:
 
     def __call__(self, host, port, *arguments, **options):
         if host.endswith(".test"):
-            assert self.is_up.wait(LIMIT * 3)
+            assert self.is_up.wait(TIMEOUT * 3)
             if host not in self.records:
                 raise socket.gaierror(socket.EAI_NONAME, "no such name")
             host, port = address(self.records[host])
@@ -206,7 +212,7 @@ class NameServer:
 
 
 @pytest.fixture
-def names(monkeypatch):
+def dns(monkeypatch):
     """Only Python code sees these names. That suffices, since the servers announce their IP addresses."""
     server = NameServer(socket.getaddrinfo)
     monkeypatch.setattr(socket, "getaddrinfo", server)
@@ -224,7 +230,7 @@ def two_clusters():
 def server_of(lock, cluster):
     """Use the lock, and return the server of this cluster that had its key meanwhile, if any."""
     slot = key_slot(lock.name.encode())
-    with suppress(LockLost), lock:  # it is lost if the process changes to another cluster meanwhile
+    with suppress(LockLost), lock:  # the lock is lost if the process switches clusters meanwhile
         return next(
             (each for each in cluster if send_command(each, "CLUSTER", "COUNTKEYSINSLOT", slot)), None
         )
@@ -233,14 +239,14 @@ def server_of(lock, cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", ["locks.test", "gone.test,locks.test"])
 @each_way
-def test_locks_follow_a_seed_to_another_cluster(actors, seeds, names, two_clusters):
+def test_locks_follow_a_seed_to_another_cluster(actors, seeds, dns, two_clusters):
     """The old cluster runs on, and only one of its servers has closed its connections."""
     old, new = two_clusters
-    names.records["locks.test"] = old[1]
+    dns.records["locks.test"] = old[1]
     first, second = (actors.lock_on(f"cluster://{seeds}", name) for name in ("b", "c"))
     assert [server_of(first, old), server_of(second, old)] == [old[0], old[1]]
 
-    names.records["locks.test"] = new[1]
+    dns.records["locks.test"] = new[1]
     raw(old[0], "CLIENT", "KILL", "TYPE", "normal")
 
     assert server_of(first, new) is new[0]
@@ -248,53 +254,53 @@ def test_locks_follow_a_seed_to_another_cluster(actors, seeds, names, two_cluste
 
 
 @pytest.mark.slow
-def test_known_servers_serve_until_a_slow_name_server_answers(engine_kind, names, two_clusters):
+def test_known_servers_are_used_until_a_slow_dns_lookup_finishes(engine_kind, dns, two_clusters):
     old, new = two_clusters
-    names.records["locks.test"] = old[1]
+    dns.records["locks.test"] = old[1]
     lock = redbolt.Lock("cluster://locks.test", "b", engine=engine_kind)
     assert server_of(lock, old) is old[0]
 
-    names.is_up.clear()
-    names.records["locks.test"] = new[1]
+    dns.is_up.clear()
+    dns.records["locks.test"] = new[1]
     raw(old[0], "CLIENT", "KILL", "TYPE", "normal")
     assert InBackground(lambda: server_of(lock, old)).result() is old[0]
 
-    names.is_up.set()
+    dns.is_up.set()
     shard = cluster_of(lock.nodes[0]).shard_of(key_slot(b"b"))
     eventually(lambda: shard.address == address(new[0]))
     eventually(lambda: server_of(lock, new) is new[0])
 
 
 @pytest.mark.slow
-def test_a_name_that_leads_to_a_primary_which_is_cut_off(engine_kind, names):
-    """That server still lists itself as the primary, so the others have to be asked."""
+def test_new_primary_is_found_if_the_seed_resolves_to_a_partitioned_primary(engine_kind, dns):
+    """The partitioned server still lists itself as the primary, so the others have to be asked."""
     with LocalCluster(config=("--enable-debug-command", "yes")) as cluster:
-        primary, heir = cluster[0], cluster[3]
-        names.records["locks.test"] = primary
+        primary, replica = cluster[0], cluster[3]
+        dns.records["locks.test"] = primary
         lock = redbolt.Lock("cluster://locks.test", "b", engine=engine_kind)
         assert server_of(lock, [primary]) is primary
 
         send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
-        eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", LIMIT)
-        send_command(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
+        eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", TIMEOUT)
+        send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
 
-        assert lock.acquire(blocking_timeout=LIMIT)
-        assert raw(heir, "EXISTS", "b")
+        assert lock.acquire(blocking_timeout=TIMEOUT)
+        assert raw(replica, "EXISTS", "b")
         lock.release()
         redbolt.close()
 
 
 @pytest.mark.slow
-def test_a_lease_is_renewed_on_the_heir_of_a_primary_that_is_cut_off(engine_kind):
+def test_lease_is_renewed_on_the_promoted_replica_of_a_partitioned_primary(engine_kind):
     with LocalCluster(config=("--enable-debug-command", "yes")) as cluster:
-        primary, heir = cluster[0], cluster[3]
+        primary, replica = cluster[0], cluster[3]
         with redbolt.Lock(cluster.url, "b", 15, renew=True, engine=engine_kind) as lock:
-            eventually(lambda: raw(heir, "KEYS", "b"), LIMIT)
+            eventually(lambda: raw(replica, "KEYS", "b"), TIMEOUT)
             send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
-            eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", LIMIT)
-            send_command(heir, "CLUSTER", "FAILOVER", "TAKEOVER")
-            eventually(lambda: first_primary(cluster[1]) == heir.port, LIMIT)
+            eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", TIMEOUT)
+            send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+            eventually(lambda: first_primary(cluster[1]) == replica.port, TIMEOUT)
 
             renewed = lock.lease.renewal.renewed
-            eventually(lambda: lock.lease.renewal.renewed > renewed, LIMIT)
+            eventually(lambda: lock.lease.renewal.renewed > renewed, TIMEOUT)
         redbolt.close()

@@ -1,4 +1,4 @@
-"""redis-py rewrites the startup nodes of a client when servers come and go. It stays the same cluster."""
+"""A client still refers to the same cluster after redis-py has rewritten its startup nodes."""
 
 import pytest
 import redis
@@ -16,7 +16,7 @@ def cluster():
         redbolt.close()
 
 
-def test_older_and_newer_locks_of_a_client_are_on_one_cluster(engine_kind, cluster):
+def test_locks_share_a_cluster_after_the_clients_startup_nodes_change(engine_kind, cluster):
     with redis.RedisCluster(startup_nodes=[ClusterNode(node.host, node.port) for node in cluster]) as client:
         older = redbolt.Lock(client, "{42}:stock", engine=engine_kind)
         client.nodes_manager.startup_nodes.popitem()
@@ -33,7 +33,7 @@ def test_older_and_newer_locks_of_a_client_are_on_one_cluster(engine_kind, clust
             redbolt.MultiLock(older, redbolt.Lock(client, "{43}:coupon", engine=engine_kind)).transaction()
 
 
-def test_spellings_that_clients_link_have_one_rank(monkeypatch):
+def test_transitive_server_aliases_have_the_same_lock_order_rank(monkeypatch):
     monkeypatch.setattr(server_identity, "aliases", {})
     first, second, third, unrelated = (server_identity.servers_of([redbolt.Node(host)]) for host in "abcd")
 

@@ -31,11 +31,11 @@ SECRET = "p@ss:w/rd?&#%é🔑"
 
 
 @pytest.fixture(scope="module")
-def guarded() -> Iterator[LocalNode]:
-    """A server with a password, and a user "ann" with the rights that a lock needs, on some keys."""
+def auth_server() -> Iterator[LocalNode]:
+    """A server with a password, and a user "ann" with the permissions that a lock needs, on some keys."""
     with LocalNodes(password=SECRET) as nodes:
-        rights = "~ann:* +set +get +del +eval +evalsha +pexpire +exists +getrange +type +select +delifeq"
-        raw(nodes[0], "ACL", "SETUSER", "ann", "on", ">hers", "resetkeys", "-@all", *rights.split())
+        permissions = "~ann:* +set +get +del +eval +evalsha +pexpire +exists +getrange +type +select +delifeq"
+        raw(nodes[0], "ACL", "SETUSER", "ann", "on", ">hers", "resetkeys", "-@all", *permissions.split())
         yield nodes[0]
 
 
@@ -77,7 +77,7 @@ def test_a_url_gives_the_expected_node(url: str, expected: Node) -> None:
     assert hash(node) == hash(expected)
 
 
-def test_a_socket_timeout_in_the_url() -> None:
+def test_socket_timeout_is_parsed_from_the_url() -> None:
     assert Node.from_url("redis://example.org?socket_timeout=0.5").socket_timeout == 0.5
     assert Node.from_url("redis://example.org").socket_timeout is None
 
@@ -104,13 +104,13 @@ def test_a_socket_timeout_in_the_url() -> None:
         ("redis://example.org?something=1", "something"),
     ],
 )
-def test_urls_that_name_no_node(url: str, match: str) -> None:
+def test_invalid_url_raises_value_error(url: str, match: str) -> None:
     with pytest.raises(ValueError, match=match) as caught:
         Lock(url, "name")
     assert caught.type is ValueError
 
 
-def shown(error: BaseException | None) -> str:
+def full_error_text(error: BaseException | None) -> str:
     """All text of an error, and of the errors that are its cause or context."""
     texts = []
     while error is not None:
@@ -121,7 +121,9 @@ def shown(error: BaseException | None) -> str:
 
 @pytest.mark.parametrize("secret", ["sesame", *(f"se{sign}same" for sign in "/@#?:[]%&=+ \u2100")])
 @pytest.mark.parametrize("user", [":", "ann:", "", "x:1"])
-def test_a_password_in_a_url_works_or_has_to_be_encoded(secret: str, user: str) -> None:
+def test_special_characters_in_a_url_password_are_parsed_or_rejected_without_leaking(
+    secret: str, user: str
+) -> None:
     """The password is never shown."""
     outcomes: set[str] = set()
     texts: list[str] = []
@@ -131,10 +133,12 @@ def test_a_password_in_a_url_works_or_has_to_be_encoded(secret: str, user: str) 
                 try:
                     node = Node.from_url(f"{scheme}://{user}{secret}@{host}{tail}")
                 except ValueError as error:
-                    texts.append(shown(error))
+                    texts.append(full_error_text(error))
                 else:
-                    login = f"{node.username or ''}:{node.password}" if node.password else str(node.username)
-                    assert login == unquote(user + secret)
+                    credentials = (
+                        f"{node.username or ''}:{node.password}" if node.password else str(node.username)
+                    )
+                    assert credentials == unquote(user + secret)
                     assert "same" not in f"{node!r} {node.address} {Lock(node, 'name')!r}"
                     outcomes.add("works")
     assert "same" not in "".join(texts)
@@ -159,10 +163,10 @@ def test_a_password_in_a_url_works_or_has_to_be_encoded(secret: str, user: str) 
         "redis://example.org:6379:same",
     ],
 )
-def test_a_password_that_ends_a_url_too_early_has_to_be_encoded(url: str) -> None:
+def test_unescaped_delimiter_in_a_password_raises_an_error_about_percent_encoding(url: str) -> None:
     with pytest.raises(ValueError, match=r"percent-encoded.*quote\(password") as caught:
         Lock(url, "name")
-    assert "same" not in shown(caught.value)
+    assert "same" not in full_error_text(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -184,14 +188,14 @@ def test_a_password_that_ends_a_url_too_early_has_to_be_encoded(url: str) -> Non
 def test_a_bad_url_shows_no_secret(url: str) -> None:
     with pytest.raises(ValueError) as caught:
         Node.from_url(url)
-    assert "sesame" not in shown(caught.value)
+    assert "sesame" not in full_error_text(caught.value)
 
 
-def test_a_user_without_password_may_be_a_token() -> None:
+def test_user_name_without_a_password_is_redacted_as_a_secret() -> None:
     assert Node.from_url("redis://sesame@example.org").scrubbed("ERR no sesame") == "ERR no ***"
 
 
-def test_an_at_sign_where_it_belongs() -> None:
+def test_at_sign_is_allowed_in_options_socket_paths_and_passwords() -> None:
     assert Node.from_url("redis://example.org?client_name=me@home").client_name == "me@home"
     assert Node.from_url("unix:///run/a@b.sock").path == "/run/a@b.sock"
     assert Node.from_url("unix://:p@ss@/run/a@b.sock").password == "p@ss"
@@ -230,36 +234,36 @@ def test_an_at_sign_where_it_belongs() -> None:
         ({"dialer": redis.Redis}, TypeError),
     ],
 )
-def test_a_node_that_is_none(arguments: dict[str, Any], error: type[Exception]) -> None:
+def test_node_rejects_invalid_arguments(arguments: dict[str, Any], error: type[Exception]) -> None:
     with pytest.raises(error) as caught:
         Node(**arguments)
     assert caught.type is error
 
 
-def test_a_node_does_not_change() -> None:
+def test_node_is_immutable_and_equal_to_its_copies() -> None:
     node = Node("example.org")
     with pytest.raises(AttributeError):
         node.port = 1  # type: ignore[misc]
-    for twin in (copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
-        assert twin == node
-        assert hash(twin) == hash(node)
+    for copied in (copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
+        assert copied == node
+        assert hash(copied) == hash(node)
 
 
-def test_addresses() -> None:
+def test_node_address_formats_hosts_ipv6_and_unix_sockets() -> None:
     assert Node("example.org", 7000).address == "example.org:7000"
     assert Node("::1", 7000).address == "[::1]:7000"
     assert Node(path="/run/v.sock").address == "unix:/run/v.sock"
 
 
 def test_locks_on_equal_nodes_share_their_connections(engine_kind: str, valkey: LocalNode) -> None:
-    def connected() -> int:
+    def connection_count() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
-    before = connected()
+    before = connection_count()
     for i in range(5):
         with Lock(Node(valkey.host, valkey.port), f"name {i}", engine=engine_kind):
             pass
-    assert connected() == before + 1
+    assert connection_count() == before + 1
 
 
 # ---- real servers ----
@@ -275,7 +279,7 @@ def test_locks_work_over_unix_sockets(engine_kind: str, nodes: LocalNodes) -> No
     cycle(RedLock(mixed, "name", engine=engine_kind, node_timeout=PATIENT))
 
 
-def test_databases_are_apart(engine_kind: str, node: LocalNode) -> None:
+def test_locks_in_different_databases_are_independent(engine_kind: str, node: LocalNode) -> None:
     with Lock(f"{node.url}/3", "name", engine=engine_kind) as lock:
         assert raw(f"{node.url}/3", "EXISTS", "name") == 1
         assert raw(node, "EXISTS", "name") == 0
@@ -285,7 +289,7 @@ def test_databases_are_apart(engine_kind: str, node: LocalNode) -> None:
     cycle(Lock(f"{node.unix_url}?db=7", "name", engine=engine_kind))
 
 
-def test_a_name_that_must_be_resolved(engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_works_with_a_host_name(engine_kind: str, valkey: LocalNode) -> None:
     cycle(Lock(f"redis://localhost:{valkey.port}", "name", engine=engine_kind))
 
 
@@ -295,24 +299,31 @@ def test_an_unknown_host_name_raises_nodes_unavailable(engine_kind: str) -> None
         lock.acquire(blocking=False)
 
 
-def test_a_password_is_taken_from_a_url_a_node_or_a_client(engine_kind: str, guarded: LocalNode) -> None:
-    assert "w%2Frd" in guarded.url
-    cycle(Lock(guarded.url, "name", engine=engine_kind))
-    cycle(Lock(guarded.unix_url, "name", engine=engine_kind))
-    cycle(Lock(Node(guarded.host, guarded.port, password=SECRET), "name", engine=engine_kind))
+def test_a_password_is_taken_from_a_url_a_node_or_a_client(engine_kind: str, auth_server: LocalNode) -> None:
+    assert "w%2Frd" in auth_server.url
+    cycle(Lock(auth_server.url, "name", engine=engine_kind))
+    cycle(Lock(auth_server.unix_url, "name", engine=engine_kind))
+    cycle(Lock(Node(auth_server.host, auth_server.port, password=SECRET), "name", engine=engine_kind))
     cycle(
         Lock(
-            Node(guarded.host, guarded.port, username="default", password=SECRET), "name", engine=engine_kind
+            Node(auth_server.host, auth_server.port, username="default", password=SECRET),
+            "name",
+            engine=engine_kind,
         )
     )
-    with redis.Redis(guarded.host, guarded.port, password=SECRET, db=1) as client:
+    with redis.Redis(auth_server.host, auth_server.port, password=SECRET, db=1) as client:
         cycle(Lock(client, "name", engine=engine_kind))
 
 
-def test_a_user_with_the_rights_that_a_lock_needs(engine_kind: str, guarded: LocalNode) -> None:
-    cycle(Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}", "ann:name", engine=engine_kind))
+def test_lock_works_for_a_user_with_minimal_permissions(engine_kind: str, auth_server: LocalNode) -> None:
+    cycle(Lock(f"redis://ann:hers@{auth_server.host}:{auth_server.port}", "ann:name", engine=engine_kind))
     cycle(
-        Lock(f"redis://ann:hers@{guarded.host}:{guarded.port}/1", "name", prefix="ann:", engine=engine_kind)
+        Lock(
+            f"redis://ann:hers@{auth_server.host}:{auth_server.port}/1",
+            "name",
+            prefix="ann:",
+            engine=engine_kind,
+        )
     )
 
 
@@ -326,38 +337,38 @@ def test_a_user_with_the_rights_that_a_lock_needs(engine_kind: str, guarded: Loc
         ("ann:hers@", "name"),
     ],
 )
-def test_credentials_that_do_not_suffice(
-    engine_kind: str, guarded: LocalNode, credentials: str, name: str
+def test_wrong_credentials_or_missing_permissions_raise_setup_error(
+    engine_kind: str, auth_server: LocalNode, credentials: str, name: str
 ) -> None:
-    lock = Lock(f"redis://{credentials}{guarded.host}:{guarded.port}", name, engine=engine_kind)
+    lock = Lock(f"redis://{credentials}{auth_server.host}:{auth_server.port}", name, engine=engine_kind)
     for options in ({}, {"blocking": False}, {"blocking_timeout": 5}):
         with pytest.raises(SetupError) as caught:
-            lock.acquire(**options)  # at once, also if it could wait: waiting does not help
+            lock.acquire(**options)  # even a blocking acquire fails immediately
         text = str(caught.value)
-        assert f"127.0.0.1:{guarded.port}" in caught.value.causes
+        assert f"127.0.0.1:{auth_server.port}" in caught.value.causes
         assert any(word in text for word in ("WRONGPASS", "NOAUTH", "NOPERM"))
         for password in ("wrong@", ":x@", "hers"):
             assert password not in text
-    assert raw(guarded, "EXISTS", name) == 0
+    assert raw(auth_server, "EXISTS", name) == 0
 
 
-def test_a_database_that_does_not_exist(engine_kind: str, valkey: LocalNode) -> None:
+def test_nonexistent_database_raises_setup_error(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(SetupError, match="DB index is out of range"):
         Lock(f"{valkey.url}/4000", "name", engine=engine_kind).acquire()
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_a_password_for_a_server_that_wants_none(engine_kind: str, valkey: LocalNode) -> None:
+def test_password_for_a_server_without_auth_raises_setup_error(engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(SetupError) as caught:
         Lock(f"redis://:sesame@{valkey.host}:{valkey.port}", "name", engine=engine_kind).acquire()
     assert "sesame" not in str(caught.value)
 
 
-def test_no_password_is_ever_shown(
-    engine_kind: str, guarded: LocalNode, caplog: pytest.LogCaptureFixture
+def test_password_never_appears_in_reprs_errors_or_logs(
+    engine_kind: str, auth_server: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG")
-    url = guarded.url
+    url = auth_server.url
     node = Node.from_url(url)
     lock, redlock = (
         Lock(url, "name", engine=engine_kind),
@@ -367,9 +378,9 @@ def test_no_password_is_ever_shown(
     lock.acquire()
     texts += [repr(lock.lease), repr(lock.__dict__)]
     redlock.blocking = False
-    for trouble in (lock.acquire, redlock.release, redlock.__enter__):
+    for failing_call in (lock.acquire, redlock.release, redlock.__enter__):
         with pytest.raises(LockError) as caught:
-            trouble()
+            failing_call()
         texts += [str(caught.value), repr(caught.value), repr(caught.value.__dict__)]
     lock.release()
     for text in [*texts, caplog.text]:
@@ -377,13 +388,13 @@ def test_no_password_is_ever_shown(
         assert "w%2Frd" not in text
 
 
-def test_the_wrong_password_on_a_minority_does_no_harm(
-    engine_kind: str, guarded: LocalNode, valkeys: LocalNodes
+def test_redlock_works_with_a_wrong_password_on_a_minority_of_nodes(
+    engine_kind: str, auth_server: LocalNode, valkeys: LocalNodes
 ) -> None:
     urls = [node.url for node in valkeys][:2]
     cycle(
         RedLock(
-            [f"redis://:wrong@{guarded.host}:{guarded.port}", *urls],
+            [f"redis://:wrong@{auth_server.host}:{auth_server.port}", *urls],
             "name",
             engine=engine_kind,
             node_timeout=PATIENT,
@@ -396,7 +407,9 @@ def test_the_wrong_password_on_a_minority_does_no_harm(
 
 @pytest.mark.parametrize("decode_responses", [False, True])
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_a_plain_client(engine_kind: str, node: LocalNode, decode_responses: bool, protocol: int) -> None:
+def test_lock_works_with_a_redis_client_without_using_its_pool(
+    engine_kind: str, node: LocalNode, decode_responses: bool, protocol: int
+) -> None:
     with redis.Redis(port=node.port, decode_responses=decode_responses, protocol=protocol) as client:
         cycle(Lock(client, "name", engine=engine_kind))
         assert client.connection_pool._in_use_connections == set()
@@ -407,7 +420,7 @@ def test_a_plain_client(engine_kind: str, node: LocalNode, decode_responses: boo
         lock.release()
 
 
-def test_a_plain_client_gives_its_settings(guarded: LocalNode) -> None:
+def test_from_client_copies_the_connection_settings(auth_server: LocalNode) -> None:
     client = redis.Redis("example.org", 7000, 3, "hers", username="ann", socket_timeout=0.3)
     node = Node.from_client(client)
     assert node == Node("example.org", 7000, db=3, username="ann", password="hers")
@@ -420,7 +433,7 @@ def test_a_plain_client_gives_its_settings(guarded: LocalNode) -> None:
     assert Node.from_client(redis.Redis(connection_pool=pool)) == Node("example.org", 7000)
 
 
-def test_a_client_on_a_unix_socket(engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_works_with_a_client_on_a_unix_socket(engine_kind: str, valkey: LocalNode) -> None:
     with redis.Redis(unix_socket_path=valkey.unix_path) as client:
         cycle(Lock(client, "name", engine=engine_kind))
 
@@ -439,7 +452,7 @@ def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(engine_kind: str, val
         assert lock.nodes == (Node(a.host, a.port), Node(b.host, b.port), Node(path=c.unix_path))
 
 
-def clients_that_cannot_be_copied() -> Iterator[tuple[str, Any]]:
+def unsupported_clients() -> Iterator[tuple[str, Any]]:
     yield "replicas", redis.sentinel.Sentinel([("127.0.0.1", 1)]).slave_for("name")
     yield "sentinel object", redis.sentinel.Sentinel([("127.0.0.1", 1)])
     yield "valkey's replicas", valkey.sentinel.Sentinel([("127.0.0.1", 1)]).slave_for("name")
@@ -458,16 +471,16 @@ def clients_that_cannot_be_copied() -> Iterator[tuple[str, Any]]:
     mocked = redis.Redis()
     mocked.connection_pool = unittest.mock.MagicMock(spec=redis.ConnectionPool)
     yield "client with a mocked pool", mocked
-    half = redis.Redis()
-    half.connection_pool.connection_class = unittest.mock.MagicMock()
-    yield "client with a mocked connection class", half
+    partly_mocked = redis.Redis()
+    partly_mocked.connection_pool.connection_class = unittest.mock.MagicMock()
+    yield "client with a mocked connection class", partly_mocked
     yield "tuple", ("127.0.0.1", 6379)
     yield "number", 6379
     yield "context", ssl.create_default_context()
 
 
-CANNOT = dict(clients_that_cannot_be_copied())
-INSTEAD = {
+UNSUPPORTED_CLIENTS = dict(unsupported_clients())
+SUGGESTIONS = {
     "sentinel object": "sentinel://",
     "replicas": "use master_for()",
     "cluster": "cluster://host:port",
@@ -475,13 +488,13 @@ INSTEAD = {
 }
 
 
-@pytest.mark.parametrize("what", CANNOT)
-def test_a_client_that_cannot_be_copied_is_refused(what: str) -> None:
-    client = CANNOT[what]
+@pytest.mark.parametrize("client_kind", UNSUPPORTED_CLIENTS)
+def test_unsupported_client_raises_type_error(client_kind: str) -> None:
+    client = UNSUPPORTED_CLIENTS[client_kind]
     with pytest.raises(TypeError) as caught:
         Lock(client, "name")
     assert caught.type is TypeError
-    advice = [text for word, text in INSTEAD.items() if word in what]
+    advice = [text for word, text in SUGGESTIONS.items() if word in client_kind]
     assert all(text in str(caught.value) for text in advice[:1])
     with pytest.raises(TypeError):
         RedLock([client, "redis://example.org"], "name")
@@ -498,7 +511,7 @@ def test_a_sync_lock_rejects_an_asyncio_client() -> None:
         assert redbolt.asyncio.Lock(client, "name").nodes == redbolt.asyncio.Locker([client]).nodes
 
 
-def test_one_client_is_no_sequence_of_nodes() -> None:
+def test_redlock_rejects_a_single_client_instead_of_a_sequence() -> None:
     for client in (redis.Redis(), valkey.Valkey(), Node(), "redis://example.org"):
         with pytest.raises(TypeError, match="sequence"):
             RedLock(client, "name")  # type: ignore[arg-type]

@@ -28,13 +28,13 @@ from tests.support.twemproxy import sharding_proxy
         ("sentinels://a/m?ssl_cert_reqs=ssl.CERT_NONE", "sentinels://a/m?ssl_cert_reqs=none"),
     ],
 )
-def test_spellings_of_a_url(typed, clean):
+def test_alternative_url_spellings_give_the_same_node(typed, clean):
     assert redbolt.Node.from_url(typed) == redbolt.Node.from_url(clean)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [redbolt.Lock, redbolt.compat.redis_py.Lock])
-def test_the_first_releases_behind_twemproxy(engine_kind, lock_class, valkeys, tmp_path, monkeypatch):
+def test_first_releases_succeed_behind_twemproxy(engine_kind, lock_class, valkeys, tmp_path, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with sharding_proxy(valkeys, tmp_path) as url, redis.Redis.from_url(url, protocol=2) as client:
         for name in "abcd":
@@ -61,28 +61,28 @@ def take_when_free(client, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [redbolt.Lock, redbolt.compat.redis_py.Lock])
-def test_the_first_release_behind_twemproxy_beside_a_quick_rival(
+def test_first_release_behind_twemproxy_succeeds_if_a_contender_acquires_immediately(
     engine_kind, lock_class, valkey, tmp_path, monkeypatch
 ):
-    """The rival has the key by the time that the release is repeated."""
+    """The contender would already have the key by the time of a retried release."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with (
         sharding_proxy([valkey], tmp_path) as url,
         redis.Redis.from_url(url, protocol=2) as client,
-        redis.Redis.from_url(valkey.url) as rival,
+        redis.Redis.from_url(valkey.url) as contender,
         ThreadPoolExecutor(1) as pool,
     ):
         for name in "abcde":
-            redbolt.close()  # forgets what the proxy does not know
+            redbolt.close()  # forgets which commands the proxy rejects
             with lock_class(client, name):
-                taken = pool.submit(take_when_free, rival, name)
+                taken = pool.submit(take_when_free, contender, name)
             taken.result()
-            assert rival.get(name) == b"rival"
+            assert contender.get(name) == b"rival"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["kvrocks", "twemproxy"])
-def test_latches_and_commands_of_transactions(engine_kind, server, request):
+def test_latches_and_transactions_work_on_kvrocks_and_twemproxy(engine_kind, server, request):
     url = request.getfixturevalue(server)
     latch = redbolt.CountDownLatch(url, f"parts:{engine_kind}", engine=engine_kind)
     assert latch.set_count(2)
@@ -107,7 +107,7 @@ def test_the_doctor_recognizes_a_sharding_proxy(request):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("denied", ["-config", "-info", "-time"])
-def test_the_doctor_sees_eviction(denied):
+def test_doctor_reports_an_eviction_policy_even_with_a_command_denied(denied):
     with LocalNodes(config=["--maxmemory-policy", "volatile-lru"]) as nodes:
         raw(nodes[0], "ACL", "SETUSER", "default", denied)
         hint, *_ = examine_nodes(nodes[0].url)[0]["hints"]

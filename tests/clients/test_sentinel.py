@@ -1,4 +1,4 @@
-"""Locks on a primary that Sentinel servers know, and what replicas confirm."""
+"""Locks on a Sentinel-managed primary, and confirmation by replicas."""
 
 from __future__ import annotations
 
@@ -34,10 +34,12 @@ def group() -> Iterator[LocalSentinels]:
         redbolt.close()
 
 
-def follows(group: LocalSentinels) -> LocalNode:
-    """The replica, once it follows the primary. The sentinels see to that, but take ten seconds."""
+def synced_replica(group: LocalSentinels) -> LocalNode:
+    """Wait until the replica follows the primary, and return it. The sentinels alone would take 10
+    seconds.
+    """
 
-    def settled() -> LocalNode | None:
+    def replica_if_synced() -> LocalNode | None:
         """On a busy machine, the sentinels may promote the replica meanwhile."""
         primary = group.primary
         [replica] = [node for node in group.servers if node is not primary]
@@ -48,10 +50,10 @@ def follows(group: LocalSentinels) -> LocalNode:
             replica if roles[0]["role"] == "master" and roles[1].get("master_link_status") == "up" else None
         )
 
-    return eventually(settled, 30)
+    return eventually(replica_if_synced, 30)
 
 
-def test_a_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
+def test_sentinel_url_and_client_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
     with Lock(group.url, "name", engine=engine_kind) as lock:
         assert lock.owned()
         assert raw(group.primary, "EXISTS", "name") == 1
@@ -79,7 +81,7 @@ async def test_min_other_sentinels_is_honoured(engine_kind: str, group: LocalSen
         Lock(client, "name", engine=engine_kind).acquire(blocking=False)
 
 
-def test_the_advice_for_custom_discovery_follows_a_failover(group: LocalSentinels) -> None:
+def test_custom_sentinel_class_and_wrong_scheme_errors_suggest_a_sentinel_url(group: LocalSentinels) -> None:
     class Custom(redis.sentinel.Sentinel):
         pass
 
@@ -90,19 +92,19 @@ def test_the_advice_for_custom_discovery_follows_a_failover(group: LocalSentinel
         Lock(group.url.replace("sentinel://", "sentinel+redis://"), "name")
 
 
-def test_a_name_that_the_sentinels_do_not_know(engine_kind: str, group: LocalSentinels) -> None:
+def test_unknown_primary_name_raises_setup_error(engine_kind: str, group: LocalSentinels) -> None:
     with pytest.raises(SetupError, match="know no primary with the name 'mane'; they know 'main'"):
         Lock(group.url.replace("/main", "/mane"), "name", engine=engine_kind).acquire()
 
 
-def test_servers_that_are_no_sentinels(engine_kind: str, group: LocalSentinels) -> None:
-    """The cause is told, and waiting would not help."""
+def test_sentinel_url_of_ordinary_servers_raises_setup_error(engine_kind: str, group: LocalSentinels) -> None:
+    """The error names the cause, and is raised immediately because waiting would not help."""
     url = f"sentinel://{','.join(f'{node.host}:{node.port}' for node in group.servers)}/main"
     with pytest.raises(SetupError, match="no sentinel answers: unknown command 'SENTINEL'"):
         Lock(url, "name", engine=engine_kind).acquire(blocking_timeout=5)
 
 
-def test_a_user_who_may_not_ask_the_sentinels(engine_kind: str, group: LocalSentinels) -> None:
+def test_user_without_sentinel_permissions_gets_setup_error(engine_kind: str, group: LocalSentinels) -> None:
     for node in group.sentinels:
         raw(node, "ACL", "SETUSER", "ann", "on", ">secret", "-@all", "+ping")
     lock = Lock(f"{group.url}?sentinel_username=ann&sentinel_password=secret", "name", engine=engine_kind)
@@ -111,10 +113,10 @@ def test_a_user_who_may_not_ask_the_sentinels(engine_kind: str, group: LocalSent
 
 
 @pytest.mark.slow
-def test_a_sentinel_that_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next one is asked at once."""
-    pauses: list[float] = []
-    monkeypatch.setattr("redis.retry.sleep", pauses.append)
+def test_discovery_skips_a_dead_sentinel_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The next sentinel is asked immediately."""
+    backoffs: list[float] = []
+    monkeypatch.setattr("redis.retry.sleep", backoffs.append)
     with LocalSentinels() as group:
         discovery = Node.from_url(group.url).discovery
         found = discovery.find()
@@ -122,19 +124,19 @@ def test_a_sentinel_that_is_down(monkeypatch: pytest.MonkeyPatch) -> None:
             [first] = [node for node in group.sentinels if node.port == discovery.in_order()[0][1]]
             first.kill()
             assert discovery.find() == found
-    assert pauses == []
+    assert backoffs == []
 
 
-def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their answer counts only if no other sentinel knows better."""
-    said = {1: (1, "old"), 2: (1, "old"), 3: (1, "old")}
+def test_discovery_prefers_the_sentinel_with_the_highest_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reply of a sentinel that missed a failover counts only if no other sentinel has a newer one."""
+    replies = {1: (1, "old"), 2: (1, "old"), 3: (1, "old")}
     discovery = Node.from_url("sentinel://host:1,host:2,host:3/main").discovery
     switches = []
 
     def ask_one(primary: SentinelPrimary, sentinel: tuple[str, int]) -> Any:
-        epoch, host = said[sentinel[1]]
+        epoch, host = replies[sentinel[1]]
         if switches and sentinel[1] == 3:  # the switch is reported while the answer is on its way
-            said[3] = switches.pop()
+            replies[3] = switches.pop()
             discovery.record_failover(sentinel)
         return epoch, sentinel, (host, 6379)
 
@@ -143,14 +145,14 @@ def test_sentinels_that_have_not_heard_of_a_failover(monkeypatch: pytest.MonkeyP
     assert discovery.find()[0] == "old"
     switches.append((2, "new"))
     assert [discovery.find()[0] for _ in range(2)] == ["new", "new"]
-    said[3] = 1, "old"  # the sentinels have forgotten it
+    replies[3] = 1, "old"  # the sentinels have forgotten the failover
     assert discovery.find()[0] == "old"
-    said[1] = 5, "newer"
+    replies[1] = 5, "newer"
     assert discovery.find()[0] == "newer"
 
 
 @pytest.mark.slow
-def test_a_silent_sentinel_and_keepalive_options(engine_kind: str) -> None:
+def test_discovery_skips_a_silent_sentinel_and_accepts_keepalive_options(engine_kind: str) -> None:
     with LocalSentinels(2, 0, down_after=30) as group:
         sentinel = redis.sentinel.Sentinel(
             [(node.host, node.port) for node in group.sentinels],
@@ -165,9 +167,11 @@ def test_a_silent_sentinel_and_keepalive_options(engine_kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_failover_that_was_asked_for(engine_kind: str, group: LocalSentinels) -> None:
-    """The old primary goes on as if nothing had happened, for ten seconds. Renewals go to the new one."""
-    follows(group)
+def test_renewals_move_to_the_new_primary_after_a_manual_failover(
+    engine_kind: str, group: LocalSentinels
+) -> None:
+    """The old primary keeps accepting writes for ten seconds, but renewals go to the new one."""
+    synced_replica(group)
     lock = Lock(group.url, "name", 2, renew=True, replicas=1, engine=engine_kind)
     lock.acquire()
     before = group.primary
@@ -183,9 +187,9 @@ def test_a_failover_that_was_asked_for(engine_kind: str, group: LocalSentinels) 
 
 
 @pytest.mark.slow
-def test_a_failover_that_was_asked_for_and_connections_of_a_client(group: LocalSentinels) -> None:
-    """The sentinels' report counts for connections that the client's own class makes, too."""
-    follows(group)
+def test_custom_connections_follow_a_manual_failover(group: LocalSentinels) -> None:
+    """The sentinels' notification also applies to connections that the client's own class opens."""
+    synced_replica(group)
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", node.port) for node in group.sentinels])
     client = sentinel.master_for("main", redis_connect_func=lambda connection: connection.on_connect())
     lock, before = Lock(client, "name", 5), group.primary
@@ -194,7 +198,7 @@ def test_a_failover_that_was_asked_for_and_connections_of_a_client(group: LocalS
         try:
             with lock:
                 return bool(raw(group.primary, "EXISTS", "name"))
-        except LockLost:  # it was granted by the old one
+        except LockLost:  # the old primary granted the lock
             return False
 
     with lock:
@@ -207,33 +211,33 @@ def test_a_failover_that_was_asked_for_and_connections_of_a_client(group: LocalS
 def test_sentinels_are_not_asked_for_each_connection(
     group: LocalSentinels, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not even where the client's own class makes them."""
+    """The primary's address is cached even if the client's own class opens the connections."""
     redbolt.close()
     sentinel = redis.sentinel.Sentinel([("127.0.0.1", node.port) for node in group.sentinels])
     client = sentinel.master_for("main", redis_connect_func=lambda connection: connection.on_connect())
-    find, asked, together = SentinelPrimary.find, [], threading.Barrier(5)
+    find, lookups, barrier = SentinelPrimary.find, [], threading.Barrier(5)
 
-    def counted(primary: SentinelPrimary) -> Any:
+    def counting_find(primary: SentinelPrimary) -> Any:
         found = find(primary)
-        asked.append(found)
+        lookups.append(found)
         return found
 
     def use(name: str) -> None:
         with Lock(client, name):
-            together.wait(10)
+            barrier.wait(10)
 
-    monkeypatch.setattr(SentinelPrimary, "find", counted)
+    monkeypatch.setattr(SentinelPrimary, "find", counting_find)
     with Lock(client, "name"):
-        eventually(lambda: len(asked) >= 2)  # for the lock, and when the listener has begun
+        eventually(lambda: len(lookups) >= 2)  # one lookup for the lock, one when the listener starts
     for used in [InBackground(lambda name=name: use(name)) for name in "abcde"]:
         used.result()
-    assert len(asked) < 5
+    assert len(lookups) < 5
 
 
-def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
+def test_failover_announced_during_a_primary_lookup_is_followed(
     engine_kind: str, group: LocalSentinels, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That search has its answer already, which is the old primary."""
+    """The running lookup already has its result, which is the old primary."""
     old, new = valkeys[0], valkeys[1]
     primary, has_answer, may_end = old, threading.Event(), threading.Event()
 
@@ -247,7 +251,7 @@ def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
         try:
             with lock:
                 return bool(raw(server, "EXISTS", "name"))
-        except LockLost:  # it was granted by the old one
+        except LockLost:  # the old primary granted the lock
             return False
 
     redbolt.close()
@@ -263,12 +267,12 @@ def test_a_switch_that_is_reported_while_a_search_ends_is_followed(
 
 
 def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
-    """Although several connections may find the primary at once."""
-    primary, together = Node.from_url(group.url).discovery, threading.Barrier(8)
+    """Several connections may find the primary at once, and each tries to start the listener."""
+    primary, barrier = Node.from_url(group.url).discovery, threading.Barrier(8)
     stop_watchers()
 
     def begin() -> None:
-        together.wait(10)
+        barrier.wait(10)
         watch(primary, lambda: None)
 
     for begun in [InBackground(begin) for _ in range(8)]:
@@ -277,8 +281,8 @@ def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
     stop_watchers()
 
 
-def test_switches_are_reported_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:
-    """Also to locks that were made before."""
+def test_failover_listener_restarts_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:
+    """The listener also restarts for locks that were created earlier."""
     lock = Lock(group.url, "name", engine=engine_kind)
 
     def listeners() -> int:
@@ -305,9 +309,9 @@ def test_switches_are_reported_after_a_close_and_a_fork(engine_kind: str, group:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_primary_that_dies(engine_kind: str, group: LocalSentinels) -> None:
-    """Locks work again within a second of the failover. A holder whose lock is not there learns of it."""
-    follows(group)
+def test_locks_recover_after_the_primary_is_killed(engine_kind: str, group: LocalSentinels) -> None:
+    """Locks work again within a second of the failover. A holder is notified if its key is missing there."""
+    synced_replica(group)
     before = group.primary
     lock, lost = (
         Lock(group.url, "name", engine=engine_kind),
@@ -317,12 +321,12 @@ def test_a_primary_that_dies(engine_kind: str, group: LocalSentinels) -> None:
         pass
     lost.acquire()
     raw(before, "CLIENT", "KILL", "TYPE", "replica")
-    over: list[float] = []
+    failover_times: list[float] = []
 
     def watch() -> None:
         while group.primary is before:
             time.sleep(0.01)
-        over.append(time.monotonic())
+        failover_times.append(time.monotonic())
 
     watcher = threading.Thread(target=watch)
     try:
@@ -331,17 +335,19 @@ def test_a_primary_that_dies(engine_kind: str, group: LocalSentinels) -> None:
         with check_of_time():
             assert lock.acquire(blocking_timeout=20 * SLACK)
             watcher.join()
-            assert time.monotonic() - over[0] < 1 * SLACK
+            assert time.monotonic() - failover_times[0] < 1 * SLACK
             raw(group.primary, "DEL", "lost")
             assert lost.lost.wait(3 * SLACK)
         lock.release()
     finally:
         before.start()
-    follows(group)
+    synced_replica(group)
 
 
 @on_loop
-async def test_tasks(engine_kind: str, loop_kind: str, group: LocalSentinels) -> None:
+async def test_tasks_can_lock_through_a_sentinel_url(
+    engine_kind: str, loop_kind: str, group: LocalSentinels
+) -> None:
     async with redbolt.asyncio.Lock(group.url, "name", engine=engine_kind) as lock:
         assert await lock.owned()
     await redbolt.asyncio.close()
@@ -350,8 +356,8 @@ async def test_tasks(engine_kind: str, loop_kind: str, group: LocalSentinels) ->
 # ---- replicas ----
 
 
-def test_replicas_that_confirm(engine_kind: str, group: LocalSentinels) -> None:
-    replica = follows(group)
+def test_acquire_and_extend_wait_for_the_replica(engine_kind: str, group: LocalSentinels) -> None:
+    replica = synced_replica(group)
     lock = Lock(group.url, "name", 5, replicas=1, engine=engine_kind)
     with lock:
         assert raw(replica, "EXISTS", "name") == 1
@@ -359,9 +365,9 @@ def test_replicas_that_confirm(engine_kind: str, group: LocalSentinels) -> None:
         assert raw(replica, "PTTL", "name") > 5000
 
 
-def test_too_few_replicas(engine_kind: str, group: LocalSentinels) -> None:
-    """The lock is not acquired, and nothing is left of it."""
-    follows(group)
+def test_acquire_raises_if_too_few_replicas_confirm(engine_kind: str, group: LocalSentinels) -> None:
+    """The lock is not acquired, and its key is deleted."""
+    synced_replica(group)
     for options in ({"blocking": False}, {"blocking_timeout": 0.3}):
         lock = Lock(group.url, "name", 5, replicas=2, replica_timeout=0.5, engine=engine_kind)
         with pytest.raises(NodesUnavailable, match="only 1 of 2 replicas have confirmed it in time"):
@@ -371,10 +377,10 @@ def test_too_few_replicas(engine_kind: str, group: LocalSentinels) -> None:
 
 
 @on_loop
-async def test_replicas_that_confirm_to_tasks(
+async def test_acquire_waits_for_replica_confirmation_in_tasks(
     engine_kind: str, loop_kind: str, group: LocalSentinels
 ) -> None:
-    replica = follows(group)
+    replica = synced_replica(group)
     lock = redbolt.asyncio.Lock(group.url, "name", 5, replicas=1, engine=engine_kind)
     async with lock:
         assert raw(replica, "EXISTS", "name") == 1
@@ -385,8 +391,8 @@ async def test_replicas_that_confirm_to_tasks(
 
 
 @pytest.mark.slow
-def test_replicas_that_write_to_disk(engine_kind: str, group: LocalSentinels) -> None:
-    follows(group)
+def test_acquire_succeeds_with_replica_fsync(engine_kind: str, group: LocalSentinels) -> None:
+    synced_replica(group)
     for node in group.servers:
         raw(node, "CONFIG", "SET", "appendonly", "yes")
         raw(node, "CONFIG", "SET", "appendfsync", "always")
@@ -399,8 +405,8 @@ def test_replicas_that_write_to_disk(engine_kind: str, group: LocalSentinels) ->
 
 
 @pytest.mark.slow
-def test_a_renewal_counts_when_the_next_one_follows(engine_kind: str, group: LocalSentinels) -> None:
-    """Its replica may not have it yet. So the lease is valid only as long as the renewal before it allows."""
+def test_validity_with_replicas_lags_one_renewal_behind(engine_kind: str, group: LocalSentinels) -> None:
+    """The replica may not have the latest renewal yet, so validity is based on the previous one."""
     with Lock(group.url, "name", 3, renew=True, replicas=1, engine=engine_kind) as lock:
         assert lock.left() > 2.5
         eventually(lambda: lock.lease.renewal.renewed, 5)
@@ -408,9 +414,11 @@ def test_a_renewal_counts_when_the_next_one_follows(engine_kind: str, group: Loc
 
 
 @pytest.mark.slow
-def test_a_primary_that_refuses_renewals_without_replicas(engine_kind: str, group: LocalSentinels) -> None:
-    """Renewals are not confirmed, but the holder learns that its replica does not follow any more."""
-    replica, primary = follows(group), group.primary
+def test_lease_is_lost_if_min_replicas_to_write_rejects_its_renewals(
+    engine_kind: str, group: LocalSentinels
+) -> None:
+    """Renewals do not wait for replicas, but this setting tells the holder that its replica is gone."""
+    replica, primary = synced_replica(group), group.primary
     raw(primary, "CONFIG", "SET", "min-replicas-max-lag", 1)
     raw(primary, "CONFIG", "SET", "min-replicas-to-write", 1)
     lock = Lock(group.url, "name", 4, renew=True, replicas=1, engine=engine_kind)
@@ -425,9 +433,11 @@ def test_a_primary_that_refuses_renewals_without_replicas(engine_kind: str, grou
         lock.release()
 
 
-def test_waiters_of_a_lock_with_replicas(engine_kind: str, group: LocalSentinels) -> None:
-    """The token of each holder is confirmed, so no lock is handed over with a token of the process."""
-    replica = follows(group)
+def test_each_waiter_of_a_lock_with_replicas_gets_its_own_replicated_token(
+    engine_kind: str, group: LocalSentinels
+) -> None:
+    """Each holder's token must be confirmed, so a hand-off cannot reuse the process's token."""
+    replica = synced_replica(group)
     locks = [Lock(group.url, "name", 5, replicas=1, engine=engine_kind) for _ in range(3)]
     tokens: list[Any] = []
 
@@ -445,7 +455,7 @@ def test_waiters_of_a_lock_with_replicas(engine_kind: str, group: LocalSentinels
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"replicas": -1}, "replicas must be from 0 to 1000"),
         ({"replicas": True}, "replicas must be an int"),
@@ -453,6 +463,6 @@ def test_waiters_of_a_lock_with_replicas(engine_kind: str, group: LocalSentinels
         ({"replica_fsync": True}, "replica_fsync=True needs replicas="),
     ],
 )
-def test_arguments_that_cannot_work(options: dict[str, Any], says: str) -> None:
-    with pytest.raises((TypeError, ValueError), match=says):
+def test_invalid_replica_options_are_rejected(options: dict[str, Any], message: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=message):
         Lock("redis://example.org", "name", **options)

@@ -1,4 +1,6 @@
-"""Clients follow a planned failover from the promotion on, or from its end if they lack the rights."""
+"""Clients follow a planned failover as soon as the replica is promoted. Without the permissions for that,
+they follow when the failover ends.
+"""
 
 import pytest
 import redis
@@ -19,7 +21,7 @@ def is_granted_by(server, actor, lock):
             return False
         found = raw(server, "EXISTS", lock.name)
         actor.do(lock.release)
-    except redbolt.LockError:  # the switch came in between
+    except redbolt.LockError:  # the failover happened between acquire and release
         return False
     return bool(found)
 
@@ -47,7 +49,7 @@ def follow_a_failover(group, url, engine_kind):
             redbolt.close()
 
 
-def test_a_slow_replica_keeps_nobody_on_the_old_primary(engine_kind, caplog):
+def test_clients_switch_to_the_new_primary_without_waiting_for_a_slow_replica(engine_kind, caplog):
     with LocalSentinels(1, 2, down_after=30) as group:
         [sentinel], slow = group.sentinels, group.servers[2]
         raw(slow, "CONFIG", "SET", "masterauth", "wrong")  # it cannot follow the new primary
@@ -59,9 +61,16 @@ def test_a_slow_replica_keeps_nobody_on_the_old_primary(engine_kind, caplog):
     assert "promoted-slave" not in caplog.text
 
 
-def test_the_least_rights_still_follow_a_failover_and_warn_once(engine_kind, caplog):
+def test_user_with_minimal_permissions_follows_a_failover_and_is_warned_once(engine_kind, caplog):
     with LocalSentinels(1, 1, down_after=30) as group:
-        rights = ["-@all", "+sentinel|masters", "+subscribe", "+ping", "resetchannels", "&+switch-master"]
-        raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", *rights)
+        permissions = [
+            "-@all",
+            "+sentinel|masters",
+            "+subscribe",
+            "+ping",
+            "resetchannels",
+            "&+switch-master",
+        ]
+        raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", *permissions)
         follow_a_failover(group, f"{group.url}?sentinel_username=ann&sentinel_password=secret", engine_kind)
     assert caplog.text.count("+sentinel|get-master-addr-by-name and &+promoted-slave") == 1

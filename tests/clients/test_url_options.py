@@ -29,7 +29,7 @@ def _forget_warnings():
         ("VERIFY_X509_STRICT&ssl_exclude_verify_flags=VERIFY_X509_PARTIAL_CHAIN", (STRICT, PARTIAL)),
     ],
 )
-def test_the_spellings_of_verify_flags(start, text, flags, caplog):
+def test_all_spellings_of_verify_flags_are_parsed(start, text, flags, caplog):
     url = f"{start}?ssl_exclude_verify_flags={text}"
     node = Node.from_url(url)
     assert node.dialer.make().ssl_exclude_verify_flags == flags
@@ -44,7 +44,7 @@ def test_an_unknown_verify_flag_is_refused(text):
         Node.from_url(f"rediss://a?ssl_exclude_verify_flags={text}")
 
 
-def test_other_verify_flags_are_left_to_the_pure_engine():
+def test_crl_verify_flag_requires_the_pure_engine():
     assert Node.from_url("rediss://a?ssl_include_verify_flags=VERIFY_CRL_CHECK_LEAF").dialer.tls is None
 
 
@@ -67,14 +67,14 @@ def test_an_unknown_option_is_refused(start, option):
         ("redis://:hers@a?password=theirs", "password", "hers"),
     ],
 )
-def test_a_setting_that_is_given_twice_is_named(url, name, used, caplog):
+def test_setting_given_twice_in_a_url_logs_a_warning(url, name, used, caplog):
     assert getattr(Node.from_url(url), name) == used
     [message] = caplog.messages
     assert f"gives {name} twice" in message
     assert "theirs" not in message
 
 
-def test_a_host_beside_a_unix_socket_is_named(caplog):
+def test_host_given_with_a_unix_socket_is_ignored_with_a_warning(caplog):
     assert Node(host="a", path="/run/locks").address == "unix:/run/locks"
     assert "ignores its host and port" in caplog.text
 

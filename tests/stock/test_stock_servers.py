@@ -8,7 +8,7 @@ from redbolt._engine.slot_engine import SlotEngine
 from redbolt._lock import script_calls
 from redbolt.local import LocalCluster
 from redbolt.stock import Count
-from tests.clients.test_cluster import Move
+from tests.clients.test_cluster import SlotMove
 from tests.stock.every_call import (
     CHANGES,
     MANY,
@@ -134,7 +134,7 @@ def test_in_a_cluster(new_stock, actors, cluster):
     llm = actors.classes.RateLimiter(cluster.url, "llm " + name, "9/h", **options)
     assert [bool(llm.acquire(uses={"tokens": 3})) for _ in range(2)] == [True, False]
 
-    move = Move(cluster, tag)
+    move = SlotMove(cluster, tag)
     move.begin()
     using = InBackground(lambda: use_all(with_log_and_lock))
     move.keys()
@@ -151,7 +151,7 @@ def test_no_change_runs_while_its_slot_moves(new_stock, engine_kind, cluster, mo
     for stock in stocks.values():
         fill(stock)
 
-    move = Move(cluster, tag)
+    move = SlotMove(cluster, tag)
     move.begin()
     with monkeypatch.context() as patch:
         patch.setattr(script_calls, "max_timeout_ns", lambda timeout_ns: 0)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from redbolt.local import LocalCluster, LocalSentinels
-from tests.clients.test_cluster import Move
+from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
 from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
@@ -107,7 +107,7 @@ def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(leavi
 @libraries
 def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(leaving):
     with LocalCluster() as cluster:
-        move = Move(cluster, NAME)
+        move = SlotMove(cluster, NAME)
         with leaving(cluster.url, move.target.resume):
             move.begin()
             move.keys()

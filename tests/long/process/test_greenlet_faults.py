@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
-from tests.clients.test_cluster import Move
+from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
 from tests.support.clients import Client, eventually, raw
 from tests.support.programs import expect, finish, program, tell
@@ -79,7 +79,7 @@ def test_a_lease_follows_a_planned_failover(holder):
 
 def test_a_lease_follows_a_moving_slot(holder):
     with LocalCluster() as cluster, holder(cluster.url):
-        move = Move(cluster, NAME)
+        move = SlotMove(cluster, NAME)
         move.begin()
         wait_for_renewal(move.source)
         move.keys()

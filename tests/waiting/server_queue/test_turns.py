@@ -6,7 +6,7 @@ from redis.crc import key_slot
 from redbolt import LockLost
 from redbolt._waiting import server_queue
 from redbolt.local import LocalCluster, LocalSentinels
-from tests.clients.test_cluster import Move
+from tests.clients.test_cluster import SlotMove
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.rivals import LIMIT, SLEEPERS, TICKETS, TYPES
@@ -161,7 +161,7 @@ def cluster():
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "Semaphore"])
 def test_in_a_cluster(cluster, rivals, lock_type):
     rivals.lock_type = rivals.name = lock_type
-    rivals.url, rivals.server = cluster.url, Move(cluster, lock_type).source
+    rivals.url, rivals.server = cluster.url, SlotMove(cluster, lock_type).source
     rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
 
 
@@ -183,7 +183,7 @@ def serve_in_any_order(line):
 
 @pytest.mark.slow
 def test_a_slot_moves(cluster, rivals, quick_checks):
-    move = Move(cluster, "name")
+    move = SlotMove(cluster, "name")
     rivals.url, rivals.server = cluster.url, move.source
     line = [rivals.new(timeout=30).acquire().holds(), *(rivals.waiter(timeout=30) for _ in range(3))]
     move.begin()

@@ -30,27 +30,27 @@ SECRET = "sésame"
 
 
 @pytest.fixture
-def ann(node: LocalNode) -> LocalNode:
-    """A server with a user ann."""
+def acl_server(node: LocalNode) -> LocalNode:
+    """A server with the ACL user "ann"."""
     raw(node, "ACL", "SETUSER", "ann", "on", "resetpass", f">{SECRET}", "~*", "+@all")
     return node
 
 
-def cycle(lock: Lock) -> None:
+def use_lock(lock: Lock) -> None:
     with lock:
         assert lock.owned()
         lock.extend(1)
     assert not lock.locked()
 
 
-def guard(client: Any) -> Any:
+def forbid_pool_use(client: Any) -> Any:
     """Make any use of the client's connection pool an error."""
 
-    def used(*args: object, **kwargs: object) -> None:
+    def fail(*args: object, **kwargs: object) -> None:
         raise AssertionError("the client's own pool was used")
 
     for name in ("get_connection", "make_connection", "release"):
-        setattr(client.connection_pool, name, used)
+        setattr(client.connection_pool, name, fail)
     return client
 
 
@@ -58,11 +58,15 @@ def guard(client: Any) -> Any:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("where", ["tcp", "unix"])
-def test_the_server_sees_each_setting(
-    engine_kind: str, ann: LocalNode, client_class: Any, protocol: int, where: str
+@pytest.mark.parametrize("transport", ["tcp", "unix"])
+def test_lock_connects_with_the_clients_db_user_name_and_protocol(
+    engine_kind: str, acl_server: LocalNode, client_class: Any, protocol: int, transport: str
 ) -> None:
-    address = {"host": ann.host, "port": ann.port} if where == "tcp" else {"unix_socket_path": ann.unix_path}
+    address = (
+        {"host": acl_server.host, "port": acl_server.port}
+        if transport == "tcp"
+        else {"unix_socket_path": acl_server.unix_path}
+    )
     settings: dict[str, Any] = {
         "username": "ann",
         "password": SECRET,
@@ -70,15 +74,20 @@ def test_the_server_sees_each_setting(
         "client_name": "me",
         "protocol": protocol,
     }
-    client = guard(client_class(**address, **settings, decode_responses=protocol == 3))
+    client = forbid_pool_use(client_class(**address, **settings, decode_responses=protocol == 3))
     lock = Lock(as_node(client), "name", engine=engine_kind)
     with lock:
-        mine = [one for one in client_list(ann) if one["name"] == "me"]
-        seen = [(one["db"], one["user"], one.get("resp", str(protocol))) for one in mine]
+        connections = [client_info for client_info in client_list(acl_server) if client_info["name"] == "me"]
+        seen = [
+            (client_info["db"], client_info["user"], client_info.get("resp", str(protocol)))
+            for client_info in connections
+        ]
         assert seen == [("3", "ann", str(protocol))]
-        assert (ann.unix_path in mine[0]["addr"] + mine[0]["laddr"]) == (where == "unix")
+        assert (acl_server.unix_path in connections[0]["addr"] + connections[0]["laddr"]) == (
+            transport == "unix"
+        )
         assert redbolt.engine(lock).name == engine_kind
-    cycle(lock)
+    use_lock(lock)
     pool = client.connection_pool
     assert not getattr(pool, "_created_connections", 0)
     assert not pool._in_use_connections
@@ -86,20 +95,22 @@ def test_the_server_sees_each_setting(
 
 
 @pytest.mark.parametrize("pool_class", ["ConnectionPool", "BlockingConnectionPool", "own"])
-def test_pools(engine_kind: str, node: LocalNode, client_class: Any, pool_class: str) -> None:
+def test_any_pool_class_provides_settings_without_being_used(
+    engine_kind: str, node: LocalNode, client_class: Any, pool_class: str
+) -> None:
     module = sys.modules[client_class.__module__.replace(".client", ".connection")]
     base = module.ConnectionPool if pool_class == "own" else getattr(module, pool_class)
 
-    class Own(base):  # type: ignore[valid-type, misc]
+    class CustomPool(base):  # type: ignore[valid-type, misc]
         pass
 
-    pool = (Own if pool_class == "own" else base)(host=node.host, port=node.port, db=2)
+    pool = (CustomPool if pool_class == "own" else base)(host=node.host, port=node.port, db=2)
 
-    class OwnClient(client_class):  # type: ignore[misc]
+    class CustomClient(client_class):  # type: ignore[misc]
         pass
 
-    for client in (client_class(connection_pool=pool), OwnClient(connection_pool=pool)):
-        cycle(Lock(as_node(guard(client)), "name", engine=engine_kind))
+    for client in (client_class(connection_pool=pool), CustomClient(connection_pool=pool)):
+        use_lock(Lock(as_node(forbid_pool_use(client)), "name", engine=engine_kind))
         assert Node.from_client(client) == Node(node.host, node.port, db=2)
 
 
@@ -115,7 +126,7 @@ def test_from_client_accepts_the_same_argument_types_as_redis_py(client_class: A
     assert (empty.password, empty.username) == (None, None)
 
 
-def test_a_client_and_a_url_that_mean_the_same_share_connections() -> None:
+def test_equivalent_client_and_url_give_equal_nodes() -> None:
     for client in (redis.Redis("example.org"), redis.Redis("example.org", health_check_interval=9)):
         assert Node.from_client(client) == Node.from_url("redis://example.org")
 
@@ -127,7 +138,7 @@ def test_only_a_short_connect_timeout_is_copied_from_the_client(client_class: An
 
 # For each setting: the client's arguments, how to read the effect, and the expected value.
 # redis/redis-py 498 is about arguments that were ignored.
-SEEN: dict[str, tuple[dict[str, Any], Callable[[Node], object], object]] = {
+SETTING_EFFECTS: dict[str, tuple[dict[str, Any], Callable[[Node], object], object]] = {
     "host": ({"host": "example.org"}, lambda node: node.host, "example.org"),
     "port": ({"port": 7000}, lambda node: node.port, 7000),
     "path": ({"unix_socket_path": "/run/v"}, lambda node: node.path, "/run/v"),
@@ -146,14 +157,14 @@ SEEN: dict[str, tuple[dict[str, Any], Callable[[Node], object], object]] = {
 }
 
 
-@pytest.mark.parametrize("setting", SEEN)
+@pytest.mark.parametrize("setting", SETTING_EFFECTS)
 def test_no_setting_of_a_client_is_ignored(client_class: Any, setting: str) -> None:
-    given, seen, expected = SEEN[setting]
-    assert seen(Node.from_client(client_class(**given))) == expected
+    given, read_effect, expected = SETTING_EFFECTS[setting]
+    assert read_effect(Node.from_client(client_class(**given))) == expected
 
 
 @pytest.mark.slow
-def test_valkey_py_is_not_imported() -> None:
+def test_valkey_py_is_not_imported_for_a_redis_py_client() -> None:
     code = """
 import sys, redis, redbolt
 lock = redbolt.Lock(redis.Redis(port=1), "name")
@@ -169,7 +180,7 @@ except TypeError:
 # ---- settings that only the client's own connection class honours ----
 
 
-class Own(redis.connection.Connection):
+class CustomConnection(redis.connection.Connection):
     """A custom connection class that sets a client name."""
 
     def on_connect(self) -> None:
@@ -186,68 +197,72 @@ class Own(redis.connection.Connection):
         return "redis"
 
 
-class OwnValkey(valkey.connection.Connection):
+class CustomValkeyConnection(valkey.connection.Connection):
     def on_connect(self) -> None:
         super().on_connect()
         self.send_command("CLIENT", "SETNAME", "own-valkey")
         self.read_response()
 
 
-class Rotating(redis.CredentialProvider):
+class RotatingProvider(redis.CredentialProvider):
     """A credential provider whose password changes."""
 
     def __init__(self, password: str) -> None:
         self.password = password
-        self.asked = 0
+        self.calls = 0
 
     def get_credentials(self) -> tuple[str, str]:
-        self.asked += 1
+        self.calls += 1
         return "ann", self.password
 
 
-def own_client(node: Any, connection_class: Any = Own, **settings: Any) -> redis.Redis:
+def custom_client(node: Any, connection_class: Any = CustomConnection, **settings: Any) -> redis.Redis:
     pool = redis.ConnectionPool(connection_class=connection_class, host=node.host, port=node.port, **settings)
     return redis.Redis(connection_pool=pool)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_an_own_connection_class_is_used_by_the_pure_engine(node: LocalNode, protocol: int) -> None:
-    lock = Lock(guard(own_client(node, db=4, protocol=protocol)), "name")
-    reason = "the client's connection class Own is supported only by the pure engine"
+def test_custom_connection_class_is_used_by_the_pure_engine(node: LocalNode, protocol: int) -> None:
+    lock = Lock(forbid_pool_use(custom_client(node, db=4, protocol=protocol)), "name")
+    reason = "the client's connection class CustomConnection is supported only by the pure engine"
     assert redbolt.engine(lock) == ("pure", reason)
     with lock:
-        mine = [one for one in client_list(node) if one["name"] == "own-redis"]
-        assert [(one["db"], one.get("resp", str(protocol))) for one in mine] == [("4", str(protocol))]
-    cycle(lock)
+        connections = [client_info for client_info in client_list(node) if client_info["name"] == "own-redis"]
+        assert [
+            (client_info["db"], client_info.get("resp", str(protocol))) for client_info in connections
+        ] == [("4", str(protocol))]
+    use_lock(lock)
 
 
-def test_an_own_connection_class_of_valkey_py(node: LocalNode) -> None:
-    pool = valkey.ConnectionPool(connection_class=OwnValkey, host=node.host, port=node.port)
-    with Lock(guard(valkey.Valkey(connection_pool=pool)), "name") as lock:
-        assert "OwnValkey" in redbolt.engine(lock).reason
-        assert [one["name"] for one in client_list(node) if one["name"]] == ["own-valkey"]
+def test_custom_connection_class_of_valkey_py_is_used(node: LocalNode) -> None:
+    pool = valkey.ConnectionPool(connection_class=CustomValkeyConnection, host=node.host, port=node.port)
+    with Lock(forbid_pool_use(valkey.Valkey(connection_pool=pool)), "name") as lock:
+        assert "CustomValkeyConnection" in redbolt.engine(lock).reason
+        assert [client_info["name"] for client_info in client_list(node) if client_info["name"]] == [
+            "own-valkey"
+        ]
 
 
 @pytest.mark.parametrize("client_class", [redis.Redis, redis.asyncio.Redis], ids=["threads", "asyncio"])
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_a_credential_provider_is_asked_for_each_connection(
-    ann: LocalNode, protocol: int, client_class: Any
+    acl_server: LocalNode, protocol: int, client_class: Any
 ) -> None:
-    provider = Rotating(SECRET)
+    provider = RotatingProvider(SECRET)
     settings = {"credential_provider": provider, "protocol": protocol}
-    client = guard(client_class(host=ann.host, port=ann.port, **settings))
+    client = forbid_pool_use(client_class(host=acl_server.host, port=acl_server.port, **settings))
     lock = Lock(as_node(client), "name")
     assert "a credential provider" in redbolt.engine(lock).reason
-    cycle(lock)
-    assert provider.asked == 1
-    raw(ann, "ACL", "SETUSER", "ann", "resetpass", ">changed")
+    use_lock(lock)
+    assert provider.calls == 1
+    raw(acl_server, "ACL", "SETUSER", "ann", "resetpass", ">changed")
     provider.password = "changed"
-    raw(ann, "CLIENT", "KILL", "USER", "ann")
+    raw(acl_server, "CLIENT", "KILL", "USER", "ann")
     eventually(lambda: lock.acquire(blocking_timeout=2))
     lock.release()
-    assert provider.asked >= 2
+    assert provider.calls >= 2
     provider.password = "wrong-again"
-    raw(ann, "CLIENT", "KILL", "USER", "ann")
+    raw(acl_server, "CLIENT", "KILL", "USER", "ann")
     with pytest.raises(SetupError, match="AuthenticationError") as caught:
         lock.acquire(blocking_timeout=5)
     assert "wrong-again" not in str(caught.value)
@@ -255,73 +270,87 @@ def test_a_credential_provider_is_asked_for_each_connection(
 
 @pytest.mark.parametrize("client_class", [redis.Redis, valkey.Valkey])
 def test_a_connect_function_runs_on_the_pure_engine(node: LocalNode, client_class: Any) -> None:
-    def introduce(connection: Any) -> None:
+    def connect_func(connection: Any) -> None:
         connection.on_connect()
         connection.send_command("CLIENT", "SETNAME", "by-function")
         connection.read_response()
 
     library = client_class.__module__.split(".")[0]
     option = f"{library}_connect_func"
-    client = guard(client_class(node.host, node.port, **{option: introduce}))
+    client = forbid_pool_use(client_class(node.host, node.port, **{option: connect_func}))
     with Lock(as_node(client), "name") as lock:
         assert redbolt.engine(lock).reason == f"the client's {option} is supported only by the pure engine"
-        assert [one["name"] for one in client_list(node) if one["name"]] == ["by-function"]
+        assert [client_info["name"] for client_info in client_list(node) if client_info["name"]] == [
+            "by-function"
+        ]
 
 
-def test_a_redlock_of_plain_and_own_connections(valkeys: LocalNodes) -> None:
-    lock = RedLock([valkeys[0].url, own_client(valkeys[1]), valkeys[2].unix_url], "name", node_timeout=2)
+def test_redlock_with_one_custom_connection_uses_the_pure_engine(valkeys: LocalNodes) -> None:
+    lock = RedLock([valkeys[0].url, custom_client(valkeys[1]), valkeys[2].unix_url], "name", node_timeout=2)
     assert redbolt.engine(lock).name == "pure"
-    cycle(lock)
+    use_lock(lock)
 
 
-# ---- what only an event loop can use ----
+# ---- asyncio-only settings ----
 
 
-class OwnAsync(redis.asyncio.connection.Connection):
+class CustomAsyncConnection(redis.asyncio.connection.Connection):
     pass
 
 
-class Promising(redis.CredentialProvider):
+class AsyncOnlyProvider(redis.CredentialProvider):
     """A credential provider that returns the password from a coroutine."""
 
     async def get_credentials_async(self) -> tuple[str, str]:
         return "ann", SECRET
 
 
-class Strange(valkey.CredentialProvider):
+class CoroutineProvider(valkey.CredentialProvider):
     async def get_credentials(self) -> tuple[str, str]:  # type: ignore[override]
         return "ann", SECRET
 
 
-async def introduce(connection: Any) -> None:
+async def connect_func(connection: Any) -> None:
     await connection.on_connect()
 
 
 @pytest.mark.parametrize("forced", [None, "pure"])
 @pytest.mark.parametrize(
-    ("why", "make"),
+    ("reason", "make"),
     [
-        ("OwnAsync", lambda port: redis.asyncio.ConnectionPool(connection_class=OwnAsync, port=port)),
-        ("redis_connect_func", lambda port: redis.asyncio.Redis(port=port, redis_connect_func=introduce)),
-        ("valkey_connect_func", lambda port: valkey.asyncio.Valkey(port=port, valkey_connect_func=introduce)),
-        ("Promising lacks", lambda port: redis.asyncio.Redis(port=port, credential_provider=Promising())),
-        ("Strange lacks", lambda port: valkey.asyncio.Valkey(port=port, credential_provider=Strange())),
+        (
+            "CustomAsyncConnection",
+            lambda port: redis.asyncio.ConnectionPool(connection_class=CustomAsyncConnection, port=port),
+        ),
+        ("redis_connect_func", lambda port: redis.asyncio.Redis(port=port, redis_connect_func=connect_func)),
+        (
+            "valkey_connect_func",
+            lambda port: valkey.asyncio.Valkey(port=port, valkey_connect_func=connect_func),
+        ),
+        (
+            "AsyncOnlyProvider lacks",
+            lambda port: redis.asyncio.Redis(port=port, credential_provider=AsyncOnlyProvider()),
+        ),
+        (
+            "CoroutineProvider lacks",
+            lambda port: valkey.asyncio.Valkey(port=port, credential_provider=CoroutineProvider()),
+        ),
         ("unexpected", lambda port: redis.asyncio.ConnectionPool(port=port, parser_class=1, new=2)),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_only_an_event_loop_can_use_is_refused(why: str, make: Any, forced: str | None) -> None:
+def test_asyncio_only_client_settings_raise_value_error(reason: str, make: Any, forced: str | None) -> None:
     with ScriptedNode() as server:
         client = make(server.port)
         if not hasattr(client, "connection_pool"):
             client = redis.asyncio.Redis(connection_pool=client)
         for refuse in (lambda: Lock(as_node(client), "name", engine=forced), lambda: as_node(client)):
-            with pytest.raises(ValueError, match=why):
+            with pytest.raises(ValueError, match=reason):
                 refuse()
         assert not server.peers
 
 
-def test_the_connection_class_for_threads(client_class: Any) -> None:
+def test_asyncio_clients_connection_class_maps_to_the_sync_class(client_class: Any) -> None:
     """The connection class of an asyncio client is replaced by the synchronous one of the same library."""
     library = client_class.__module__.split(".")[0]
     settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": "no such file", "db": 3}
@@ -334,45 +363,49 @@ def test_the_connection_class_for_threads(client_class: Any) -> None:
     assert as_node(client_class(unix_socket_path="/run/v.sock")).dialer is None
 
 
-# ---- which engine, and why ----
+# ---- engine selection and its reported reason ----
 
 
-def demanding() -> list[tuple[str, Any]]:
-    pool = redis.ConnectionPool(connection_class=Own)
+def pure_only_clients() -> list[tuple[str, Any]]:
+    pool = redis.ConnectionPool(connection_class=CustomConnection)
     return [
         ("this TLS configuration", redis.Redis(ssl=True, ssl_validate_ocsp=True)),
         ("this TLS configuration", valkey.Valkey(ssl=True, ssl_validate_ocsp=True)),
         ("this TLS configuration", "rediss://example.org?ssl_validate_ocsp=True"),
-        ("connection class Own", redis.Redis(connection_pool=pool)),
-        ("a credential provider", redis.Redis(credential_provider=Rotating(SECRET))),
+        ("connection class CustomConnection", redis.Redis(connection_pool=pool)),
+        ("a credential provider", redis.Redis(credential_provider=RotatingProvider(SECRET))),
         ("redis_connect_func", redis.Redis(redis_connect_func=print)),
         ("socket_type", redis.Redis(connection_pool=redis.ConnectionPool(socket_type=7))),
     ]
 
 
-@pytest.mark.parametrize(("why", "client"), demanding())
-def test_a_forced_native_engine_refuses(why: str, client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("reason", "client"), pure_only_clients())
+def test_forcing_the_native_engine_raises_for_pure_only_settings(
+    reason: str, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     choice = redbolt.engine(Lock(as_node(client), "name"))
     assert choice.name == "pure"
-    assert choice.reason.endswith(f"{why} is supported only by the pure engine")
+    assert choice.reason.endswith(f"{reason} is supported only by the pure engine")
     assert redbolt.engine(Lock(as_node(client), "name", engine="pure")) == ("pure", "forced by engine=")
-    with pytest.raises(ValueError, match=f"forced by engine=, but .*{why}"):
+    with pytest.raises(ValueError, match=f"forced by engine=, but .*{reason}"):
         Lock(as_node(client), "name", engine="native")
-    with pytest.raises(ValueError, match=f"forced by engine=, but .*{why}"):
+    with pytest.raises(ValueError, match=f"forced by engine=, but .*{reason}"):
         RedLock(["redis://127.0.0.1:1", as_node(client)], "name", engine="native")
     monkeypatch.setenv("REDBOLT_ENGINE", "native")
-    with pytest.raises(ValueError, match=f"forced by REDBOLT_ENGINE, but .*{why}"):
+    with pytest.raises(ValueError, match=f"forced by REDBOLT_ENGINE, but .*{reason}"):
         Lock(as_node(client), "name")
 
 
-def test_a_refusal_sends_nothing() -> None:
+def test_client_rejected_by_the_native_engine_opens_no_connection() -> None:
     with ScriptedNode() as server:
         with pytest.raises(ValueError, match="native"):
-            Lock(own_client(server), "name", engine="native")
+            Lock(custom_client(server), "name", engine="native")
         assert not server.peers
 
 
-def test_the_engine_of_a_lock(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_function_reports_a_locks_engine_and_why_it_was_chosen(
+    engine_kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lock = Lock("redis://127.0.0.1:1", "name", engine=engine_kind)
     assert redbolt.engine(lock) == (engine_kind, "forced by engine=")
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
@@ -396,14 +429,14 @@ def test_the_engine_of_a_lock(engine_kind: str, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_refused_connection_raises_nodes_unavailable(engine_kind: str) -> None:
-    client = own_client(Node(port=1)) if engine_kind == "pure" else redis.Redis(port=1)
+    client = custom_client(Node(port=1)) if engine_kind == "pure" else redis.Redis(port=1)
     with pytest.raises(
         NodesUnavailable, match=os.strerror(111) if engine_kind == "native" else "ConnectionError"
     ):
         Lock(as_node(client), "name").acquire(blocking=False)
 
 
-def test_a_client_is_read_once_and_again_when_its_settings_have_changed() -> None:
+def test_clients_node_is_cached_until_its_settings_change() -> None:
     client = redis.Redis(port=7001)
     assert as_node(client) is as_node(client)
     client.connection_pool.connection_kwargs["port"] = 7002
@@ -414,7 +447,7 @@ def test_a_client_is_read_once_and_again_when_its_settings_have_changed() -> Non
         as_node(client.pipeline())
 
 
-def test_a_configuration_of_valkey_glide_checks_the_host_name_with_each_redis_py() -> None:
+def test_glide_tls_configuration_enables_host_name_checking() -> None:
     glide = import_glide()
     given = glide.GlideClientConfiguration([glide.NodeAddress("example.org")], use_tls=True)
     assert as_node(given).dialer.make().check_hostname
