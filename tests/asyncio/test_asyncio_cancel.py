@@ -29,8 +29,8 @@ from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
 
 CANCELS = int(os.environ.get("REDBOLT_CANCELS", "20"))
-"""How many calls are cancelled in each cell."""
-ROUNDS = 12
+"""How many calls are cancelled for each combination of parameters."""
+MAX_ROUNDS = 12
 """How often that is repeated if most calls have ended before they were cancelled."""
 
 
@@ -56,7 +56,7 @@ def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
     proxies: Sequence[FaultProxy],
 ) -> None:
     cell = Cell(lock_type, operation, engine_kind, loop_kind, valkeys, proxies if path == "delayed" else ())
-    for rounds in range(1, ROUNDS + 1):
+    for rounds in range(1, MAX_ROUNDS + 1):
         figures = cell.run(CANCELS)
         assert figures.cancels == rounds * CANCELS
         if figures.under_way + figures.before > CANCELS / 3:
@@ -66,17 +66,17 @@ def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
 
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("loop_kind", LOOPS)
-def test_a_cancelled_release_that_did_not_come_through_is_called_again(
+def test_cancelled_release_that_never_reached_the_server_can_be_retried(
     engine_kind: str, loop_kind: str, valkeys: LocalNodes, proxies: Sequence[FaultProxy], count: int
 ) -> None:
-    servers, between = list(valkeys)[:count], proxies[:count]
+    servers, used_proxies = list(valkeys)[:count], proxies[:count]
 
     @on_loop
     async def use(loop_kind: str) -> None:
-        lock = client(between, engine_kind)()
+        lock = lock_factory(used_proxies, engine_kind)()
         assert await lock.acquire()
-        await soon(lambda: None not in found(servers), what="every server has the key")
-        for proxy in between:
+        await soon(lambda: None not in values_on(servers), what="every server has the key")
+        for proxy in used_proxies:
             proxy.hold("up")
         for _ in range(2):
             releasing = asyncio.create_task(lock.release())
@@ -86,14 +86,14 @@ def test_a_cancelled_release_that_did_not_come_through_is_called_again(
             assert releasing.cancelled()
             assert not lock.held
             assert lock.lease is not None
-        assert None not in found(servers)
+        assert None not in values_on(servers)
         again = asyncio.create_task(lock.release())
         await asyncio.sleep(0.01)
-        for proxy in between:
+        for proxy in used_proxies:
             proxy.heal()
         await again
         assert lock.lease is None
-        await soon(lambda: found(servers) == {None}, 1, "the key is gone")
+        await soon(lambda: values_on(servers) == {None}, 1, "the key is gone")
         async with lock:
             pass
         await redbolt.asyncio.close()
@@ -107,10 +107,10 @@ def test_a_cancelled_release_that_did_not_come_through_is_called_again(
 
 # ---- bugs of other libraries, from their public bug reports ----
 
-LIMIT = 5.0 * SLACK
-"""Seconds that a node may take: long, because slowness is not tested here."""
-E = 0.4 * SLACK
-LockAt = Callable[..., Any]
+NODE_TIMEOUT = 5.0 * SLACK
+"""In seconds. The timeout is long, because slowness is not tested here."""
+TOLERANCE = 0.4 * SLACK
+LockFactory = Callable[..., Any]
 
 
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
@@ -120,12 +120,12 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
     return list(valkeys)[:count]
 
 
-def client(servers: Sequence[Any], engine_kind: str) -> LockAt:
+def lock_factory(servers: Sequence[Any], engine_kind: str) -> LockFactory:
     """A function that makes locks, which share their connections."""
     urls = [server.url for server in servers]
 
     def lock(name: str = "name", timeout: float = 10, **options: Any) -> Lock:
-        options = {"engine": engine_kind, "node_timeout": LIMIT, **options}
+        options = {"engine": engine_kind, "node_timeout": NODE_TIMEOUT, **options}
         if len(urls) == 1:
             return Lock(urls[0], name, timeout, **options)
         return RedLock(urls, name, timeout, **options)
@@ -133,7 +133,7 @@ def client(servers: Sequence[Any], engine_kind: str) -> LockAt:
     return lock
 
 
-def found(servers: Sequence[Any], key: str = "name") -> set[Any]:
+def values_on(servers: Sequence[Any], key: str = "name") -> set[Any]:
     """The values that the servers have at a key."""
     return {raw(server, "GET", key) for server in servers}
 
@@ -143,18 +143,18 @@ def found(servers: Sequence[Any], key: str = "name") -> set[Any]:
 def test_a_lock_can_be_released_after_a_cancelled_release(
     engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
-    a = client(servers, engine_kind)
+    new_lock = lock_factory(servers, engine_kind)
 
     @on_loop
     async def use(loop_kind: str) -> None:
         unfinished = 0
         for number in range(CANCELS * 10 // (1 if len(servers) == 1 else 3)):
-            lock = a(f"name {number}")
+            lock = new_lock(f"name {number}")
             assert await lock.acquire()
             task = asyncio.current_task()
             assert task is not None
             releasing = asyncio.create_task(lock.release())
-            for _ in range(number % 11 - 2):  # up to 8 turns; three in eleven are cancelled before they start
+            for _ in range(number % 11 - 2):  # up to 8 iterations; 3 in 11 are cancelled before they start
                 await asyncio.sleep(0)
             releasing.cancel()
             await asyncio.wait([releasing])
@@ -173,11 +173,11 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
 
 # redis/redis-py 2665, 2624
 @pytest.mark.slow
-def test_a_cancelled_command_left_its_reply_for_the_next_caller(
+def test_reply_to_a_cancelled_command_is_not_delivered_to_the_next_caller(
     engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
     proxies = [FaultProxy(server) for server in servers]
-    a = client(proxies, engine_kind)
+    new_lock = lock_factory(proxies, engine_kind)
 
     async def acquire(lock: Lock) -> tuple[bool, bool]:
         granted = await lock.acquire(blocking=False)
@@ -188,19 +188,19 @@ def test_a_cancelled_command_left_its_reply_for_the_next_caller(
 
     @on_loop
     async def use(loop_kind: str) -> None:
-        async with a("before"):
+        async with new_lock("before"):
             pass
         for proxy in proxies:
             proxy.delay(0.05, 0.05)
         for server in servers:
             raw(server, "SET", "taken", "somebody else's", "PX", 60_000)
-        for cut_s in (0.0, 0.02, 0.07):
-            cancelled = asyncio.create_task(a("x").acquire())
-            await asyncio.sleep(cut_s)
+        for cancel_after_s in (0.0, 0.02, 0.07):
+            cancelled = asyncio.create_task(new_lock("x").acquire())
+            await asyncio.sleep(cancel_after_s)
             cancelled.cancel()
             others = [
-                acquire(a("y")), acquire(a("taken")), a("taken").locked(), a("free").locked(),
-                a("x").locked(), acquire(a("z")),
+                acquire(new_lock("y")), acquire(new_lock("taken")), new_lock("taken").locked(),
+                new_lock("free").locked(), new_lock("x").locked(), acquire(new_lock("z")),
             ]  # fmt: skip
             answers = await asyncio.gather(*others)
             assert cancelled.cancelled()
@@ -217,26 +217,26 @@ def test_a_cancelled_command_left_its_reply_for_the_next_caller(
 
 
 # joanvila/aioredlock PR 96, 59, 64
-@pytest.mark.parametrize("everything", [False, True])
-def test_cleanup_of_a_failed_acquire_ran_in_the_background_after_the_client_was_closed(
-    engine_kind: str, loop_kind: str, servers: list[LocalNode], everything: bool
+@pytest.mark.parametrize("closes_all", [False, True])
+def test_failed_acquire_is_cleaned_up_even_if_the_client_is_closed_right_away(
+    engine_kind: str, loop_kind: str, servers: list[LocalNode], closes_all: bool
 ) -> None:
     quorum = {"quorum": 5} if len(servers) > 1 else {}
-    a = client(servers, engine_kind)
+    new_lock = lock_factory(servers, engine_kind)
     raw(servers[0], "SET", "name", "B", "PX", 60_000)  # the others, if there are any, vote yes
 
     @on_loop
     async def use(loop_kind: str) -> None:
         try:
             for timeout in (0, 0.02):
-                assert not await a(**quorum).acquire(blocking_timeout=timeout)
-            waiting = asyncio.create_task(a(**quorum).acquire(blocking_timeout=0.01))
+                assert not await new_lock(**quorum).acquire(blocking_timeout=timeout)
+            waiting = asyncio.create_task(new_lock(**quorum).acquire(blocking_timeout=0.01))
             await asyncio.sleep(random.uniform(0, 0.004))
             waiting.cancel()
             await asyncio.wait([waiting])
             assert waiting.cancelled() or waiting.result() is False
         finally:
-            if everything:
+            if closes_all:
                 redbolt.close()
             else:
                 await redbolt.asyncio.close()
@@ -244,21 +244,21 @@ def test_cleanup_of_a_failed_acquire_ran_in_the_background_after_the_client_was_
     for _ in range(5):
         use(loop_kind=loop_kind)
     gc.collect()
-    eventually(lambda: found(servers[1:]) <= {None}, 1, "no key of A is left")
-    assert found(servers[:1]) == {b"B"}
+    eventually(lambda: values_on(servers[1:]) <= {None}, 1, "no key of A is left")
+    assert values_on(servers[:1]) == {b"B"}
 
 
 # blnkfinance/blnk 354, googleforges/open-match 1576, minio/minio PR 20409
 @pytest.mark.timing
-@pytest.mark.parametrize("way", ["timeout", "wait_for", "group"])
-def test_the_release_used_the_cancelled_context_of_its_caller(
-    engine_kind: str, loop_kind: str, servers: list[LocalNode], way: str
+@pytest.mark.parametrize("mode", ["timeout", "wait_for", "group"])
+def test_lock_is_released_when_its_block_is_cancelled(
+    engine_kind: str, loop_kind: str, servers: list[LocalNode], mode: str
 ) -> None:
-    a = client(servers, engine_kind)
+    new_lock = lock_factory(servers, engine_kind)
 
     async def body() -> None:
-        async with a():
-            assert found(servers) != {None}
+        async with new_lock():
+            assert values_on(servers) != {None}
             await asyncio.sleep(60)
 
     async def fail() -> None:
@@ -267,11 +267,11 @@ def test_the_release_used_the_cancelled_context_of_its_caller(
 
     @on_loop
     async def use(loop_kind: str) -> None:
-        if way == "timeout":
+        if mode == "timeout":
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.1):
                     await body()
-        elif way == "wait_for":
+        elif mode == "wait_for":
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(body(), 0.1)
         else:
@@ -279,7 +279,7 @@ def test_the_release_used_the_cancelled_context_of_its_caller(
                 async with asyncio.TaskGroup() as group:
                     group.create_task(body())
                     group.create_task(fail())
-        await soon(lambda: found(servers) == {None}, 0.1, "the key is gone")
+        await soon(lambda: values_on(servers) == {None}, 0.1, "the key is gone")
         await redbolt.asyncio.close()
 
     use(loop_kind=loop_kind)
@@ -288,28 +288,28 @@ def test_the_release_used_the_cancelled_context_of_its_caller(
 # bsm/redislock 79
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_waited_in_vain_got_the_error_of_the_deadline(
+def test_blocking_timeout_distinguishes_a_held_lock_from_an_outage(
     engine_kind: str, loop_kind: str, servers: list[LocalNode]
 ) -> None:
-    a = client(servers, engine_kind)
+    new_lock = lock_factory(servers, engine_kind)
     for server in servers:
         raw(server, "SET", "name", "B", "PX", 60_000)
 
     @on_loop
     async def use(loop_kind: str) -> None:
         started = time.monotonic()
-        assert await a().acquire(blocking_timeout=0.5) is False
+        assert await new_lock().acquire(blocking_timeout=0.5) is False
         took = time.monotonic() - started
         assert took >= 0.5
         with check_of_time():
-            assert took < 0.5 + E
+            assert took < 0.5 + TOLERANCE
         with pytest.raises(LockTimeout):
-            async with a(blocking_timeout=0.1):
+            async with new_lock(blocking_timeout=0.1):
                 raise AssertionError("the body ran")
         for server in servers:
             server.kill()
         with pytest.raises(NodesUnavailable):
-            await a("other", node_timeout=0.1).acquire(blocking_timeout=0.3)
+            await new_lock("other", node_timeout=0.1).acquire(blocking_timeout=0.3)
         await redbolt.asyncio.close()
 
     use(loop_kind=loop_kind)

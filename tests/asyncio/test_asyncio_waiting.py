@@ -25,9 +25,9 @@ from tests.support.time_checks import check_of_time
 from tests.support.waiters import nothing_left
 from tests.support.waiting import NAME, calls
 
-SOON = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
-MANY = 2000
+MAX_WAKE_DELAY = 1.0 * SLACK
+"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
+WAITER_COUNT = 2000
 
 
 async def take_and_release(lock: AnyLock, **arguments: float) -> float:
@@ -38,7 +38,7 @@ async def take_and_release(lock: AnyLock, **arguments: float) -> float:
     return granted
 
 
-def waiter(lock: AnyLock) -> asyncio.Task[float]:
+def start_waiter(lock: AnyLock) -> asyncio.Task[float]:
     """Start a task that waits for the lock, and releases it at once."""
     return asyncio.create_task(take_and_release(lock))
 
@@ -47,27 +47,27 @@ def waiter(lock: AnyLock) -> asyncio.Task[float]:
 
 
 @in_tasks
-async def test_both_ways_at_once(reentrant: Tasks) -> None:
-    """Each way has its own key tracker."""
+async def test_channel_and_tracking_waiters_work_in_the_same_loop(reentrant: Tasks) -> None:
+    """Each waiting mode has its own key tracker."""
     for name in ("a", "b"):
         reentrant.take(name=name)
-    waiting = [waiter(reentrant.lock("a", waiting="channel")), waiter(reentrant.lock("b"))]
+    waiting = [start_waiter(reentrant.lock("a", waiting="channel")), start_waiter(reentrant.lock("b"))]
     await reentrant.hears(1)
     for name in ("b", "a"):
         freed = reentrant.free(name)
-        assert await waiting.pop() - freed < SOON
+        assert await waiting.pop() - freed < MAX_WAKE_DELAY
 
 
 # ---- servers that fail ----
 
 
 @in_tasks
-async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
+async def test_waiters_acquire_after_a_server_restart(plain: Tasks, loop_kind: str) -> None:
     """The waiters acquire the lock, since its key is gone, and can be notified again afterwards."""
     names = [f"name {number}" for number in range(5)]
     for name in names:
         plain.take(name=name)
-    waiting = [waiter(plain.lock(name)) for name in names for _ in range(2)]
+    waiting = [start_waiter(plain.lock(name)) for name in names for _ in range(2)]
     await soon(lambda: plain.looks() >= 5)
     server = plain.servers[0]
     assert isinstance(server, LocalNode)
@@ -80,39 +80,41 @@ async def test_a_server_that_is_restarted(plain: Tasks, loop_kind: str) -> None:
     assert time.monotonic() - started < 3 * SLACK
     with Tasks("Lock", plain.engine_kind, [server]) as again:
         again.take()
-        waits = waiter(again.lock())
+        waiter = start_waiter(again.lock())
         await again.hears()
         freed = again.free()
-        assert await waits - freed < SOON
+        assert await waiter - freed < MAX_WAKE_DELAY
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @in_tasks
-async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes, loop_kind: str) -> None:
-    """It is the server that sends the notifications."""
-    limit = 0.2 * SLACK
+async def test_waiters_acquire_while_the_notifying_server_is_paused(
+    engine_kind: str, valkeys: LocalNodes, loop_kind: str
+) -> None:
+    """The paused server is the one that sends the notifications."""
+    node_timeout = 0.2 * SLACK
     with Tasks("RedLock", engine_kind, list(valkeys)) as for_tasks:
-        still = for_tasks.in_order()[0]
-        assert isinstance(still, LocalNode)
+        paused_server = for_tasks.in_order()[0]
+        assert isinstance(paused_server, LocalNode)
         for_tasks.take()
-        waiting = [waiter(for_tasks.lock(node_timeout=limit)) for _ in range(3)]
+        waiting = [start_waiter(for_tasks.lock(node_timeout=node_timeout)) for _ in range(3)]
         await for_tasks.hears()
-        still.pause()
+        paused_server.pause()
         for server in for_tasks.servers:
-            if server is not still:
+            if server is not paused_server:
                 raw(server, "DEL", NAME)
         started = time.monotonic()
         await asyncio.gather(*waiting)
         with check_of_time():
-            assert time.monotonic() - started < 10 * limit + SOON
-        async with for_tasks.lock(node_timeout=limit) as lock:
-            waits = Hand(for_tasks.lock(node_timeout=limit))
-            await waits.in_line()
+            assert time.monotonic() - started < 10 * node_timeout + MAX_WAKE_DELAY
+        async with for_tasks.lock(node_timeout=node_timeout) as lock:
+            waiter = Hand(for_tasks.lock(node_timeout=node_timeout))
+            await waiter.in_line()
             assert lock.held
-        await waits.inside()
-        assert await waits.let_go()
-        still.resume()
+        await waiter.inside()
+        assert await waiter.let_go()
+        paused_server.resume()
 
 
 # ---- many at once ----
@@ -121,10 +123,10 @@ async def test_a_server_that_stands_still(engine_kind: str, valkeys: LocalNodes,
 @pytest.mark.slow
 @pytest.mark.timing
 @in_tasks
-async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
+async def test_thousands_of_waiters_share_one_tracking_connection(plain: Tasks) -> None:
     """Each task waits for a name of its own, and all are woken."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    server, names = plain.servers[0], [f"name {number}" for number in range(MANY)]
+    server, names = plain.servers[0], [f"name {number}" for number in range(WAITER_COUNT)]
     async with plain.lock("warm up"):
         pass
     before, threads = connections(server), thread_count()
@@ -132,10 +134,10 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     raw(server, "CONFIG", "RESETSTAT")
     started = time.monotonic()
     # With so many tasks, one iteration of the loop can take seconds.
-    waiting = [waiter(plain.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names]
+    waiting = [start_waiter(plain.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names]
     await turns(5)
     time.sleep(0.2)  # blocks the loop, so that all replies come at once
-    await soon(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= MANY, 30)
+    await soon(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= WAITER_COUNT, 30)
     more = connections(server, before)
     assert len(more) == 1, "one watch for all of them"
     assert thread_count() <= threads
@@ -145,13 +147,13 @@ async def test_thousands_wait_on_one_connection(plain: Tasks) -> None:
     assert len(connections(server, before)) == 1
     stats = calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
     with check_of_time():
-        assert stats < (18 + 4 * (time.monotonic() - started)) * MANY, "nobody storms"
+        assert stats < (18 + 4 * (time.monotonic() - started)) * WAITER_COUNT, "nobody storms"
     await soon(lambda: raw(server, "DBSIZE") == 0)
 
 
 @pytest.mark.slow
 @in_tasks
-async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -> None:
+async def test_hundreds_of_channel_waiters_share_one_connection(reentrant: Tasks) -> None:
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
     server, names = reentrant.servers[0], [f"name {number}" for number in range(200)]
     async with reentrant.lock("warm up"):
@@ -159,7 +161,7 @@ async def test_hundreds_listen_to_channels_on_one_connection(reentrant: Tasks) -
     before = connections(server)
     for name in names:
         reentrant.take(name=name, ttl_ms=600_000)
-    waiting = [waiter(reentrant.lock(name, waiting="channel")) for name in names]
+    waiting = [start_waiter(reentrant.lock(name, waiting="channel")) for name in names]
     await soon(lambda: len(raw(server, "PUBSUB", "CHANNELS")) == 200, 20)
     assert len(connections(server, before)) == 1
     for name in names:
@@ -179,14 +181,16 @@ async def test_tasks_share_one_connection_to_each_node(for_tasks: Tasks, loop_ki
             assert await lock.owned()
             arrived.append(number)
             if len(arrived) == 100:
-                everybody.set()
-            await everybody.wait()
+                all_holding.set()
+            await all_holding.wait()
 
     arrived: list[int] = []
-    everybody = asyncio.Event()
+    all_holding = asyncio.Event()
     working = [asyncio.create_task(work(number)) for number in range(100)]
-    await everybody.wait()
-    found = [connections(server, there) for server, there in zip(for_tasks.servers, before, strict=True)]
+    await all_holding.wait()
+    found = [
+        connections(server, existing) for server, existing in zip(for_tasks.servers, before, strict=True)
+    ]
     assert [len(one) for one in found] == [1] * len(for_tasks.servers)
     await asyncio.gather(*working)
     nothing_left(for_tasks.servers)
@@ -221,11 +225,11 @@ class Account:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("line", [True, False], ids=["line", "no line"])
+@pytest.mark.parametrize("local_queue", [True, False], ids=["line", "no line"])
 @in_tasks
-async def test_nothing_is_oversold_by_tasks_and_threads(for_tasks: Tasks, line: bool) -> None:
+async def test_tasks_and_threads_lose_no_updates_under_one_lock(for_tasks: Tasks, local_queue: bool) -> None:
     account = Account()
-    options = {"timeout": 20, "sleep": 0.1, "local_queue": line}
+    options = {"timeout": 20, "sleep": 0.1, "local_queue": local_queue}
 
     def work() -> None:
         lock = for_tasks.thread_lock(**options)  # type: ignore[arg-type]
@@ -242,14 +246,14 @@ async def test_nothing_is_oversold_by_tasks_and_threads(for_tasks: Tasks, line: 
     nothing_left(for_tasks.servers)
 
 
-def test_the_property_waiting_is_that_of_the_threads(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_sync_and_async_locks_share_their_wait_queue(engine_kind: str, valkeys: LocalNodes) -> None:
     """Threads and tasks share the queue."""
     urls = [node.url for node in valkeys]
-    mine = [Lock(urls[0], NAME, engine=engine_kind), RedLock(urls, NAME, engine=engine_kind)]
-    theirs = [
+    async_locks = [Lock(urls[0], NAME, engine=engine_kind), RedLock(urls, NAME, engine=engine_kind)]
+    sync_locks = [
         redbolt.Lock(urls[0], NAME, engine=engine_kind),
         redbolt.RedLock(urls, NAME, engine=engine_kind),
     ]
-    for one, other in zip(mine, theirs, strict=True):
+    for one, other in zip(async_locks, sync_locks, strict=True):
         assert one._wait_queue is other._wait_queue
         assert one.waiting == "tracking"

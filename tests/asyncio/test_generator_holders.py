@@ -69,7 +69,7 @@ async def test_task_that_runs_a_later_step_does_not_gain_the_lock(valkey, kind):
 
 @each_type
 @in_loop
-async def test_two_generators_are_two_callers_even_inside_one_that_merges_them(valkey, kind):
+async def test_two_generators_are_separate_holders_even_inside_a_merging_generator(valkey, kind):
     lock = kind(valkey.url, "chat")
     first, second = stream(lock), stream(lock)
 
@@ -253,7 +253,7 @@ async def test_guard_cancels_the_next_step_after_a_loss_between_two_steps(valkey
 
 
 @in_loop
-async def test_generator_that_has_left_its_block_does_not_share_the_entry_of_its_first_task(valkey):
+async def test_generator_that_left_its_block_cannot_reenter_its_first_tasks_lock(valkey):
     lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
 
     async def chunks():
@@ -271,7 +271,7 @@ async def test_generator_that_has_left_its_block_does_not_share_the_entry_of_its
 
 
 @in_loop
-async def test_generator_keeps_its_entry_of_a_lock_that_its_task_held_first(valkey):
+async def test_generator_keeps_its_reentrant_hold_after_its_task_releases(valkey):
     lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
     chunks = stream(lock)
     async with lock:
@@ -373,7 +373,7 @@ async def test_guard_keeps_the_users_cancellation_of_a_later_step(valkey, clock)
 
 
 @in_loop
-async def test_renewal_stops_when_a_generator_ends_with_its_lock_object_while_the_task_goes_on(valkey):
+async def test_renewal_stops_when_a_generator_ends_and_drops_its_lock_object(valkey):
     async def chunks():
         lock = redbolt.asyncio.Lock(valkey.url, "chat")
         await lock.acquire()

@@ -22,7 +22,7 @@ def run_inside(awaitable: Coroutine[Any, Any, T]) -> T:
     loop: Any = asyncio.get_running_loop()
     tasks: Any = asyncio.tasks
     outer = asyncio.current_task()
-    left = len(loop._ready)  # the outer turn of the loop runs so many callbacks afterwards
+    left = len(loop._ready)  # the outer loop iteration still expects this many callbacks
     inner = loop.create_task(awaitable)
     tasks._leave_task(loop, outer)
     try:
@@ -37,15 +37,15 @@ def run_inside(awaitable: Coroutine[Any, Any, T]) -> T:
 
 def run(work: Coroutine[Any, Any, T]) -> tuple[T, list[str]]:
     """Return the result, and the errors that the loop reports."""
-    complaints: list[str] = []
+    loop_errors: list[str] = []
 
     async def main() -> T:
         asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: complaints.append(f"{context['message']}: {context.get('exception')}")
+            lambda _, context: loop_errors.append(f"{context['message']}: {context.get('exception')}")
         )
         return await asyncio.wait_for(work, 30 * SLACK)
 
-    return asyncio.run(main()), complaints
+    return asyncio.run(main()), loop_errors
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def make(engine_kind: str, valkey: LocalNode) -> Any:
     return lock
 
 
-def test_a_task_that_holds_a_lock_runs_the_loop(make, valkey: LocalNode) -> None:
+def test_task_holding_a_lock_can_use_another_lock_in_a_nested_loop(make, valkey: LocalNode) -> None:
     async def work() -> list[bool]:
         found = []
         for name in NAMES:
@@ -68,31 +68,31 @@ def test_a_task_that_holds_a_lock_runs_the_loop(make, valkey: LocalNode) -> None
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_others_whose_answers_came_at_once_go_on(make, valkey: LocalNode) -> None:
+def test_tasks_woken_by_the_same_replies_continue_inside_a_nested_loop(make, valkey: LocalNode) -> None:
     """The first task runs the loop until all others are done."""
     done: set[str] = set()
 
-    async def others() -> bool:
+    async def wait_for_others() -> bool:
         while len(done) < len(NAMES) - 1:
             await asyncio.sleep(0.001)
         return True
 
-    async def one(name: str) -> None:
+    async def hold(name: str) -> None:
         async with make(name):
             if name == NAMES[0]:
-                assert run_inside(others())
+                assert run_inside(wait_for_others())
         done.add(name)
 
     async def work() -> None:
         await visit(make("connected"))
-        await asyncio.gather(*map(one, NAMES))
+        await asyncio.gather(*map(hold, NAMES))
 
     assert run(work()) == (None, [])
     assert done == set(NAMES)
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_a_loop_in_a_loop_in_a_loop(make, valkey: LocalNode) -> None:
+def test_locks_work_in_deeply_nested_loops(make, valkey: LocalNode) -> None:
     async def deeper(level: int) -> int:
         async with make(f"level {level}"):
             return run_inside(deeper(level - 1)) + 1 if level else 0

@@ -1,4 +1,4 @@
-"""Requests of one turn of an event loop share a WAIT, and none counts as confirmed without one."""
+"""Requests of one event loop iteration share a WAIT, and none counts as confirmed without one."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.proxy import FaultProxy
 from tests.support.tls import Certificate, TlsFront
 
 TASKS = 50
-PATIENT = {"replicas": 1, "replica_timeout": 10, "node_timeout": 10}
-TOO_MANY = {"replicas": 2, "replica_timeout": 0.05, "node_timeout": 10}
+ONE_REPLICA = {"replicas": 1, "replica_timeout": 10, "node_timeout": 10}
+TOO_MANY_REPLICAS = {"replicas": 2, "replica_timeout": 0.05, "node_timeout": 10}
 READONLY = "READONLY You can't write against a read only replica."
 
 
@@ -41,7 +41,7 @@ def primary(servers):
     eventually(lambda: raw(servers[0], "WAIT", 1, 100) == 1, 10)
 
 
-class Waits:
+class WaitCounter:
     """Counts the WAITs that a server has received since this object was created."""
 
     def __init__(self, server):
@@ -58,20 +58,20 @@ def locks(url, engine, options, prefix="lock", count=TASKS):
 
 
 async def connect(url, engine):
-    """Open the connection of the loop, so that the requests of a turn do not have to wait for it."""
-    await acquire_all(locks(url, engine, PATIENT, "first", 2))
+    """Open the loop's connection, so that later requests do not have to wait for it."""
+    await acquire_all(locks(url, engine, ONE_REPLICA, "first", 2))
 
 
 async def acquire_all(some_locks):
-    """Try each lock once, in the same turn. Return True, False or the type of the error for each."""
+    """Try each lock once, in one loop iteration. Return True, False or the error's type for each."""
     attempts = [lock.acquire(blocking=False) for lock in some_locks]
     results = await asyncio.gather(*attempts, return_exceptions=True)
     return [result if isinstance(result, bool) else type(result) for result in results]
 
 
-async def stocked(url, engine):
+async def make_stock(url, engine):
     """A stock with enough chairs, whose scripts the server knows."""
-    stock = Stock(url, engine=engine, **PATIENT)
+    stock = Stock(url, engine=engine, **ONE_REPLICA)
     await stock.add({"chair": 1000})
     await asyncio.gather(stock.take({"chair": 1}), stock.take({"chair": 1}))
     return stock
@@ -87,11 +87,11 @@ def errors_in(results):
 
 
 @pytest.mark.parametrize("fence", [False, True])
-def test_locks_share_one_wait(servers, primary, engine_kind, fence):
+def test_concurrent_acquires_share_one_wait_command(servers, primary, engine_kind, fence):
     async def main():
         await connect(primary.url, engine_kind)
-        wanted = locks(primary.url, engine_kind, {**PATIENT, "fence": fence})
-        waits = Waits(primary)
+        wanted = locks(primary.url, engine_kind, {**ONE_REPLICA, "fence": fence})
+        waits = WaitCounter(primary)
 
         assert await acquire_all(wanted) == [True] * TASKS
         assert waits.count == 1
@@ -100,10 +100,10 @@ def test_locks_share_one_wait(servers, primary, engine_kind, fence):
     asyncio.run(main())
 
 
-def test_buyers_share_one_wait(primary, engine_kind):
+def test_concurrent_stock_takes_share_one_wait_command(primary, engine_kind):
     async def main():
-        stock = await stocked(primary.url, engine_kind)
-        waits = Waits(primary)
+        stock = await make_stock(primary.url, engine_kind)
+        waits = WaitCounter(primary)
 
         assert errors_in(await buy_all(stock)) == []
         assert waits.count == 1
@@ -111,7 +111,7 @@ def test_buyers_share_one_wait(primary, engine_kind):
     asyncio.run(main())
 
 
-def test_transactions_share_their_waits(servers, primary, engine_kind):
+def test_concurrent_transactions_share_their_wait_commands(servers, primary, engine_kind):
     async def write(lock, key, barrier):
         async with lock.transaction(key) as tx:
             tx[key] = 1
@@ -120,13 +120,13 @@ def test_transactions_share_their_waits(servers, primary, engine_kind):
     async def write_all(prefix):
         keys = [f"{prefix}-{number}" for number in range(TASKS)]
         barrier = asyncio.Barrier(TASKS)
-        wanted = locks(primary.url, engine_kind, PATIENT)
+        wanted = locks(primary.url, engine_kind, ONE_REPLICA)
         await asyncio.gather(*[write(lock, key, barrier) for lock, key in zip(wanted, keys, strict=True)])
         return keys
 
     async def main():
         await write_all("first")
-        waits = Waits(primary)
+        waits = WaitCounter(primary)
 
         keys = await write_all("key")
 
@@ -136,12 +136,12 @@ def test_transactions_share_their_waits(servers, primary, engine_kind):
     asyncio.run(main())
 
 
-def test_each_request_gets_the_wait_that_it_asked_for(primary, engine_kind):
+def test_requests_with_different_replica_options_get_separate_wait_commands(primary, engine_kind):
     async def main():
         await connect(primary.url, engine_kind)
-        kinds = [PATIENT, TOO_MANY, {"node_timeout": 10}, {**PATIENT, "replica_timeout": 9}]
+        kinds = [ONE_REPLICA, TOO_MANY_REPLICAS, {"node_timeout": 10}, {**ONE_REPLICA, "replica_timeout": 9}]
         mixed = [Lock(primary.url, f"lock-{n}", 30, engine=engine_kind, **kinds[n % 4]) for n in range(20)]
-        waits = Waits(primary)
+        waits = WaitCounter(primary)
 
         assert await acquire_all(mixed) == [True, NodesUnavailable, True, True] * 5
         assert waits.count == 3
@@ -149,14 +149,14 @@ def test_each_request_gets_the_wait_that_it_asked_for(primary, engine_kind):
     asyncio.run(main())
 
 
-def test_a_wait_that_falls_short_fails_all_that_share_it(servers, primary, engine_kind):
+def test_wait_with_too_few_replicas_fails_all_requests_that_share_it(servers, primary, engine_kind):
     async def main():
         await connect(primary.url, engine_kind)
-        hasty = locks(primary.url, engine_kind, {**PATIENT, "replica_timeout": 0.05})
+        short_timeout_locks = locks(primary.url, engine_kind, {**ONE_REPLICA, "replica_timeout": 0.05})
         servers[1].pause()
-        waits = Waits(primary)
+        waits = WaitCounter(primary)
 
-        assert await acquire_all(hasty) == [NodesUnavailable] * TASKS
+        assert await acquire_all(short_timeout_locks) == [NodesUnavailable] * TASKS
         assert waits.count == 1
 
     asyncio.run(main())
@@ -164,11 +164,11 @@ def test_a_wait_that_falls_short_fails_all_that_share_it(servers, primary, engin
 
 
 @pytest.mark.parametrize("cancelled", [0, TASKS - 1])
-def test_a_cancelled_request_leaves_the_wait_to_the_others(primary, engine_kind, cancelled):
+def test_cancelling_one_request_does_not_cancel_the_shared_wait_command(primary, engine_kind, cancelled):
     async def main():
         await connect(primary.url, engine_kind)
-        wanted = locks(primary.url, engine_kind, PATIENT)
-        waits = Waits(primary)
+        wanted = locks(primary.url, engine_kind, ONE_REPLICA)
+        waits = WaitCounter(primary)
 
         tasks = [asyncio.ensure_future(lock.acquire(blocking=False)) for lock in wanted]
         await asyncio.sleep(0)
@@ -181,12 +181,12 @@ def test_a_cancelled_request_leaves_the_wait_to_the_others(primary, engine_kind,
     asyncio.run(main())
 
 
-def test_a_script_that_is_sent_again_needs_a_later_wait(servers, primary, engine_kind):
+def test_script_resent_after_noscript_needs_a_new_wait_command(servers, primary, engine_kind):
     """The first WAIT succeeds at once, since the scripts before it were refused and wrote nothing."""
 
     async def main():
-        await stocked(primary.url, engine_kind)
-        stock = Stock(primary.url, engine=engine_kind, **{**PATIENT, "replica_timeout": 0.05})
+        await make_stock(primary.url, engine_kind)
+        stock = Stock(primary.url, engine=engine_kind, **{**ONE_REPLICA, "replica_timeout": 0.05})
         raw(primary, "SCRIPT", "FLUSH")
         eventually(lambda: raw(primary, "WAIT", 1, 100) == 1, 10)
         servers[1].pause()
@@ -196,15 +196,15 @@ def test_a_script_that_is_sent_again_needs_a_later_wait(servers, primary, engine
     asyncio.run(main())
 
 
-def test_a_request_that_moves_to_another_connection_needs_a_wait_there(primary, engine_kind):
+def test_request_resent_on_another_connection_needs_a_new_wait_command(primary, engine_kind):
     """After READONLY, the attempt is sent again. The reply to its first WAIT must not settle anything."""
 
     async def main(proxy):
         await connect(proxy.url, engine_kind)
-        [lock] = locks(proxy.url, engine_kind, TOO_MANY, count=1)
+        [lock] = locks(proxy.url, engine_kind, TOO_MANY_REPLICAS, count=1)
         raw(primary, "SET", "lock-0", "another holder")  # so that the first copy writes nothing
         proxy.replace_reply(READONLY)
-        waits = Waits(primary)
+        waits = WaitCounter(primary)
 
         attempt = asyncio.ensure_future(acquire_all([lock]))
         while not (proxy.replies_lost or attempt.done()):
@@ -219,12 +219,12 @@ def test_a_request_that_moves_to_another_connection_needs_a_wait_there(primary, 
 
 
 @pytest.mark.optional  # openssl
-def test_a_wait_is_shared_over_tls(primary, engine_kind, tmp_path):
+def test_wait_command_is_shared_over_tls(primary, engine_kind, tmp_path):
     async def main(url):
         await connect(url, engine_kind)
-        waits = Waits(primary)
+        waits = WaitCounter(primary)
 
-        assert await acquire_all(locks(url, engine_kind, PATIENT)) == [True] * TASKS
+        assert await acquire_all(locks(url, engine_kind, ONE_REPLICA)) == [True] * TASKS
         assert waits.count == 1
 
     with TlsFront(primary, Certificate(tmp_path)) as front:

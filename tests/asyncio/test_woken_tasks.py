@@ -1,4 +1,4 @@
-"""On the native engine, replies wake their tasks in order, and other tasks get their turns."""
+"""On the native engine, replies wake their tasks in order, and do not starve other tasks."""
 
 import asyncio
 import contextvars
@@ -50,18 +50,18 @@ def test_other_tasks_run_between_any_two_requests(valkey):
     assert "holder holder" not in " ".join(steps)
 
 
-def test_tasks_go_on_in_the_order_of_their_replies_and_in_their_own_contexts(valkey):
+def test_tasks_resume_in_reply_order_and_in_their_own_contexts(valkey):
     own = contextvars.ContextVar("own")
     entered = []
 
-    async def one(number):
+    async def enter_lock(number):
         own.set(number)
         async with redbolt.asyncio.Lock(valkey.url, f"name {number}", **OPTIONS):
             entered.append(own.get())
 
     async def main():
         await cycle(valkey)
-        await asyncio.gather(*map(one, range(10)))
+        await asyncio.gather(*map(enter_lock, range(10)))
 
     run_without_debug(main)
 
@@ -83,7 +83,7 @@ def test_an_exit_in_a_woken_task_ends_the_run_and_leaves_the_loop_usable(valkey)
 
 def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
     """Two replies come at once, and the loop fails to schedule the callback of the second."""
-    complaints = []
+    loop_errors = []
 
     def fail_once(callback, *arguments, **options):
         loop = asyncio.get_running_loop()
@@ -94,27 +94,27 @@ def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
 
     async def main():
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: complaints.append(str(context["exception"])))
-        asker = Asker(engine_for((redbolt.Node.from_url(node.url),), "native"))
-        first = asker.attempt(b"first", limit=20)
+        loop.set_exception_handler(lambda _, context: loop_errors.append(str(context["exception"])))
+        client = Asker(engine_for((redbolt.Node.from_url(node.url),), "native"))
+        first = client.attempt(b"first", limit=20)
         woken = []
         first.future.add_done_callback(woken.append)
-        asker.attempt(b"second", limit=20).future.add_done_callback(print)
+        client.attempt(b"second", limit=20).future.add_done_callback(print)
         await soon(lambda: len(node.received()) == 2)
 
         loop.call_soon = fail_once
-        go.set()
+        proceed.set()
         try:
             await soon(lambda: woken)
         finally:
-            asker.close()
-            asker.engine.close()
+            client.close()
+            client.engine.close()
         return first.votes.verdict
 
-    go = threading.Event()
-    with ScriptedNode([expect("SET"), expect("SET"), wait(go), send(OK + OK)]) as node:
+    proceed = threading.Event()
+    with ScriptedNode([expect("SET"), expect("SET"), wait(proceed), send(OK + OK)]) as node:
         assert run_without_debug(main) == GRANTED
-    assert complaints == ["interrupted"]
+    assert loop_errors == ["interrupted"]
 
 
 def test_in_debug_mode_a_slow_step_is_blamed_on_its_task(valkey, caplog):

@@ -1,4 +1,4 @@
-"""Shared by the tests of leases of tasks."""
+"""Constants for the tests of asyncio leases."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from collections.abc import Callable
 GONE = "its token is gone from the servers"
 UNANSWERED = "no quorum of nodes answered a renewal in time"
 RAN_OUT = "it ran out"
-DUE = 10.1
+RENEWAL_DUE = 10.1
 """Seconds after which a lease of 30 seconds is renewed."""
-END = 30 * 0.99 - 0.002
-"""When the validity of a lease of 30 seconds ends."""
+VALIDITY = 30 * 0.99 - 0.002
+"""The validity of a 30-second lease, in seconds."""
 
 Clock = Callable[[float], None]

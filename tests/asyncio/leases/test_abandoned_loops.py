@@ -17,47 +17,47 @@ pytestmark = pytest.mark.usefixtures("manual_gc")
 LEASE = 30
 
 
-async def in_a_guard(lock, stay):
+async def in_a_guard(lock, body):
     async with lock.guard():
-        await stay()
+        await body()
 
 
-async def in_a_block(lock, stay):
+async def in_a_block(lock, body):
     async with lock:
-        await stay()
+        await body()
 
 
-async def in_a_guard_after_acquire(lock, stay):
+async def in_a_guard_after_acquire(lock, body):
     await lock.acquire()
-    await in_a_guard(lock, stay)
+    await in_a_guard(lock, body)
 
 
-async def on_an_exit_stack(lock, stay):
+async def on_an_exit_stack(lock, body):
     async with AsyncExitStack() as stack:
         await stack.enter_async_context(lock)
         await stack.enter_async_context(lock.guard())
-        await stay()
+        await body()
 
 
-async def in_a_context_manager(lock, stay):
+async def in_a_context_manager(lock, body):
     @asynccontextmanager
     async def locked():
         async with lock:
             yield
 
     async with locked():
-        await stay()
+        await body()
 
 
-async def in_a_multi_lock(lock, stay):
-    await in_a_block(redbolt.asyncio.MultiLock(lock), stay)
+async def in_a_multi_lock(lock, body):
+    await in_a_block(redbolt.asyncio.MultiLock(lock), body)
 
 
 class Holder:
     """A task that holds a lock and then awaits ``wait()``, in a loop that does not run any more."""
 
     def __init__(self, lock, hold, wait, loop_kind="asyncio"):
-        self.lock = lock  # the program keeps it
+        self.lock = lock  # the program keeps a reference to the lock
         self.loop = new_loop(loop_kind)
         self.loop.run_until_complete(self._start(hold, wait))
         assert self.is_renewed()
@@ -65,12 +65,12 @@ class Holder:
     async def _start(self, hold, wait):
         inside = asyncio.Event()
 
-        async def stay():
+        async def body():
             self.lease = self.lock.lease
             inside.set()
             await wait()
 
-        self.task = weakref.ref(asyncio.create_task(hold(self.lock, stay)))
+        self.task = weakref.ref(asyncio.create_task(hold(self.lock, body)))
         await inside.wait()
         for _ in range(3):  # so that the watcher of a guard has begun to wait
             await asyncio.sleep(0)
@@ -78,9 +78,9 @@ class Holder:
     def is_renewed(self):
         return self.lease.held and not self.lease._abandoned
 
-    def assert_gone(self):
+    def assert_collected(self):
         gc.collect()
-        gc.collect()  # for what the finalizers of the first pass have let go
+        gc.collect()  # collects what the finalizers of the first pass have released
         assert self.task() is None
         assert not self.is_renewed()
 
@@ -98,38 +98,38 @@ def sleep():
 
 
 @pytest.mark.parametrize("hold", [in_a_guard, in_a_guard_after_acquire, on_an_exit_stack])
-def test_a_guard_in_a_closed_loop_that_the_program_keeps(make, hold, loop_kind):
+def test_guarded_task_is_collected_if_its_loop_is_closed_but_still_referenced(make, hold, loop_kind):
     holder = Holder(make(), hold, sleep, loop_kind)
     holder.loop.close()
-    holder.assert_gone()
+    holder.assert_collected()
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 @pytest.mark.parametrize("hold", [in_a_guard, on_an_exit_stack])
-def test_a_guard_in_a_dropped_loop(make, hold):
+def test_guarded_task_is_collected_if_its_loop_is_dropped_without_close(make, hold):
     holder = Holder(make(lock_type=redbolt.asyncio.ReentrantLock), hold, sleep)
     del holder.loop
-    holder.assert_gone()
+    holder.assert_collected()
 
 
 @pytest.mark.parametrize(
     "hold", [in_a_block, in_a_guard, on_an_exit_stack, in_a_context_manager, in_a_multi_lock]
 )
-def test_a_holder_that_is_collected_while_another_task_runs(make, hold, monkeypatch):
+def test_collecting_a_holder_while_another_task_runs_raises_nothing(make, hold, monkeypatch):
     ignored = []
     monkeypatch.setattr("sys.unraisablehook", lambda report: ignored.append(repr(report.exc_value)))
     holder = Holder(make(), hold, sleep)
 
     async def collect():
         holder.loop.close()
-        holder.assert_gone()
+        holder.assert_collected()
 
     asyncio.run(collect())
     assert not ignored
     assert not holder.lock._open_blocks
 
 
-def test_a_generator_that_is_closed_releases_although_its_first_task_is_gone(make, valkey):
+def test_aclose_of_a_generator_releases_its_lock_after_its_first_task_has_ended(make, valkey):
     async def holding(lock):
         async with lock:
             yield
@@ -140,7 +140,7 @@ def test_a_generator_that_is_closed_releases_although_its_first_task_is_gone(mak
     async def close_in_another_task():
         generator = holding(make())
         await asyncio.create_task(begin(generator))
-        await asyncio.sleep(0)  # the loop lets go of that task
+        await asyncio.sleep(0)  # the loop drops its reference to that task
         assert raw(valkey, "EXISTS", "name")
         await generator.aclose()
 
@@ -152,7 +152,7 @@ def test_the_key_of_a_destroyed_task_is_left_to_expire(make, valkey, clock):
     holder = Holder(make(), in_a_guard, sleep)
     witness = redbolt.Lock(valkey.url, "witness", LEASE, renew=True, engine=holder.lock._lock_engine.kind)
     holder.loop.close()
-    holder.assert_gone()
+    holder.assert_collected()
 
     with witness:
         for key in ("name", "witness"):
@@ -162,33 +162,33 @@ def test_the_key_of_a_destroyed_task_is_left_to_expire(make, valkey, clock):
         assert raw(valkey, "PTTL", "name") <= 20_000
 
 
-def test_a_holder_that_waits_for_the_loss(make):
+def test_holder_in_lost_wait_is_collected_when_its_loop_is_closed(make):
     lock = make()
     holder = Holder(lock, in_a_block, lambda: lock.lost.wait())
     holder.loop.close()
-    holder.assert_gone()
+    holder.assert_collected()
 
 
-def test_a_holder_that_waits_for_another_lock(make, valkey, loop_kind):
+def test_holder_waiting_for_another_lock_is_collected_when_its_loop_is_closed(make, valkey, loop_kind):
     raw(valkey, "SET", "other", "somebody")
     other = make("other")
     holder = Holder(make(), in_a_block, other.acquire, loop_kind)
 
-    async def until_it_waits():
+    async def wait_until_queued():
         while not other._wait_queue.waiters:
             await asyncio.sleep(0.001)
 
-    holder.loop.run_until_complete(asyncio.wait_for(until_it_waits(), 5 * SLACK))
+    holder.loop.run_until_complete(asyncio.wait_for(wait_until_queued(), 5 * SLACK))
     holder.loop.close()
-    holder.assert_gone()
+    holder.assert_collected()
 
 
-def test_a_holder_that_waits_for_a_reply(make, valkey):
+def test_holder_awaiting_a_reply_is_collected_when_its_loop_is_closed(make, valkey):
     with FaultProxy(valkey) as proxy:
         proxy.hold()
         holder = Holder(make(), in_a_block, make("other", proxy.url).locked)
         holder.loop.close()
-        holder.assert_gone()
+        holder.assert_collected()
 
 
 def test_a_guard_keeps_its_task_while_the_loop_is_open(make):
@@ -198,4 +198,4 @@ def test_a_guard_keeps_its_task_while_the_loop_is_open(make):
     assert holder.is_renewed()
 
     holder.loop.close()
-    holder.assert_gone()
+    holder.assert_collected()

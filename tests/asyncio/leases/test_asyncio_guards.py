@@ -1,4 +1,4 @@
-"""Guards, which cancel a task that loses its lease, also while others cancel it."""
+"""`guard()` cancels a task that loses its lease, and coexists with cancellations from elsewhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from redbolt import Lease, LockLost, LockNotOwned, LockTimeout
 from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
-from tests.asyncio.leases.helpers import DUE, END, GONE, RAN_OUT, UNANSWERED, Clock
+from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, UNANSWERED, VALIDITY, Clock
 from tests.support.clients import raw
 from tests.support.event_loops import soon, this_task, turns
 from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks
@@ -20,7 +20,7 @@ from tests.support.waiting import NAME
 
 
 @pytest.fixture
-def cut(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+def proxied(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     with Cut("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
@@ -28,19 +28,19 @@ def cut(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
 # ---- guards ----
 
 
-async def no_cancel_is_left() -> None:
+async def assert_no_pending_cancel() -> None:
     """Check that no cancellation of this task is left."""
     assert this_task().cancelling() == 0
     for _ in range(3):
         await asyncio.sleep(0)
 
 
-async def for_ever() -> None:
+async def wait_forever() -> None:
     await asyncio.get_running_loop().create_future()
 
 
 @in_tasks
-async def test_a_guard_of_what_is_held(for_tasks: Tasks) -> None:
+async def test_guard_on_an_already_held_lock_leaves_it_held(for_tasks: Tasks) -> None:
     lock = for_tasks.lock()
     async with lock:
         async with lock.guard() as lease:
@@ -59,7 +59,9 @@ async def test_a_guard_of_what_is_held(for_tasks: Tasks) -> None:
 
 
 @in_tasks
-async def test_a_guard_that_cannot_begin(plain: Tasks, clock: Clock) -> None:
+async def test_guard_raises_on_entry_if_the_lock_is_taken_or_lost_or_the_guard_is_reused(
+    plain: Tasks, clock: Clock
+) -> None:
     lock = plain.lock(blocking=False)
     plain.take()
     with pytest.raises(LockTimeout, match="held by somebody else"):
@@ -79,49 +81,49 @@ async def test_a_guard_that_cannot_begin(plain: Tasks, clock: Clock) -> None:
     with pytest.raises(LockLost, match=RAN_OUT):
         async with lock.guard():
             raise AssertionError("it is lost")
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
 
 
-WAYS = {"deleted": GONE, "ran out": RAN_OUT}
+LOSS_REASONS = {"deleted": GONE, "ran out": RAN_OUT}
 
 
-async def lose(for_tasks: Tasks, way: str, clock: Clock) -> None:
-    """Make a lease be lost: its key is deleted, or it runs out."""
+async def lose_lease(for_tasks: Tasks, mode: str, clock: Clock) -> None:
+    """Cause the loss of a lease, by deleting its key or letting it expire."""
     await turns()
-    if way == "deleted":
+    if mode == "deleted":
         await delete(for_tasks)
-        clock(DUE)
+        clock(RENEWAL_DUE)
     else:
         clock(30)
 
 
-def timeout_for(way: str) -> float | None:
-    return None if way == "deleted" else 30
+def timeout_for(mode: str) -> float | None:
+    return None if mode == "deleted" else 30
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("mode", LOSS_REASONS)
 @in_tasks
 async def test_the_body_is_cancelled_when_the_lease_is_lost(
-    for_tasks: Tasks, clock: Clock, way: str, held: bool, loop_kind: str
+    for_tasks: Tasks, clock: Clock, mode: str, held: bool, loop_kind: str
 ) -> None:
-    lock = for_tasks.lock(timeout=timeout_for(way))
+    lock = for_tasks.lock(timeout=timeout_for(mode))
     if held:
         await lock.acquire()
     seen: list[str] = []
-    with pytest.raises(LockLost, match=f"was lost while its block ran: {WAYS[way]}") as caught:
+    with pytest.raises(LockLost, match=f"was lost while its block ran: {LOSS_REASONS[mode]}") as caught:
         async with lock.guard():
             await all_answered(lock)
-            losing = asyncio.create_task(lose(for_tasks, way, clock))
+            losing = asyncio.create_task(lose_lease(for_tasks, mode, clock))
             try:
-                await for_ever()
+                await wait_forever()
             except CancelledError:
                 seen.append("cancelled")
                 raise
     assert isinstance(caught.value.__cause__, CancelledError)
     assert caught.value.lock_name == NAME
     assert seen == ["cancelled"]
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     await losing
     if held:
         await delete(for_tasks)
@@ -132,34 +134,36 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
-@pytest.mark.parametrize("does", ["returns", "raises"])
+@pytest.mark.parametrize("body_outcome", ["returns", "raises"])
 @in_tasks
 async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
-    plain: Tasks, clock: Clock, does: str, held: bool, loop_kind: str
+    plain: Tasks, clock: Clock, body_outcome: str, held: bool, loop_kind: str
 ) -> None:
     lock = plain.lock(timeout=None)
     if held:
         await lock.acquire()
-    with pytest.raises(LockLost if does == "returns" else KeyError) as caught:
+    with pytest.raises(LockLost if body_outcome == "returns" else KeyError) as caught:
         async with lock.guard():
-            losing = asyncio.create_task(lose(plain, "deleted", clock))
+            losing = asyncio.create_task(lose_lease(plain, "deleted", clock))
             try:
-                await for_ever()
+                await wait_forever()
             except CancelledError:
-                if does == "raises":
+                if body_outcome == "raises":
                     raise KeyError("the body's own") from None
-            await asyncio.sleep(0)  # it may go on as long as it likes
-    if does == "returns":
+            await asyncio.sleep(0)  # the body is not cancelled a second time
+    if body_outcome == "returns":
         assert GONE in str(caught.value)
     elif not held:
         assert "was lost" in caught.value.__notes__[0]
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     await losing
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
-async def test_a_lease_that_is_lost_in_the_last_moment(for_tasks: Tasks, clock: Clock, held: bool) -> None:
+async def test_guard_raises_lock_lost_if_the_lease_expires_just_before_the_block_ends(
+    for_tasks: Tasks, clock: Clock, held: bool
+) -> None:
     """The body ends before it can be cancelled."""
     lock = for_tasks.lock(timeout=30)
     if held:
@@ -168,12 +172,12 @@ async def test_a_lease_that_is_lost_in_the_last_moment(for_tasks: Tasks, clock: 
         async with lock.guard():
             await asyncio.sleep(0)
             clock(30)
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     await delete(for_tasks)
 
 
 @in_tasks
-async def test_a_lease_that_is_extended_is_not_lost(for_tasks: Tasks, clock: Clock) -> None:
+async def test_guard_does_not_cancel_after_the_lease_is_extended(for_tasks: Tasks, clock: Clock) -> None:
     async with for_tasks.lock(timeout=10).guard(), for_tasks.lock("other", timeout=None):
         pass
     lock = for_tasks.lock(timeout=10)
@@ -182,38 +186,40 @@ async def test_a_lease_that_is_extended_is_not_lost(for_tasks: Tasks, clock: Clo
         clock(12)
         await asyncio.sleep(0.02)
         assert lock.held
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
 
 
 @in_tasks
-async def test_a_guard_without_its_servers(cut: Cut, clock: Clock) -> None:
+async def test_guard_raises_lock_lost_if_the_servers_become_unreachable(proxied: Cut, clock: Clock) -> None:
     """The error names the cause. The guard does not wait for a release that cannot be confirmed."""
-    lock = cut.lock(timeout=None)
+    lock = proxied.lock(timeout=None)
 
-    async def strike(lease: Lease) -> None:
-        cut.cut()
-        clock(DUE)
+    async def cause_outage(lease: Lease) -> None:
+        proxied.cut()
+        clock(RENEWAL_DUE)
         await soon(lambda: lease.renewal is not None and lease.renewal.failed)
-        clock(END - 1.5 - DUE)
+        clock(VALIDITY - 1.5 - RENEWAL_DUE)
 
     with pytest.raises(LockLost, match=UNANSWERED):
         async with lock.guard() as lease:
-            striking = asyncio.create_task(strike(lease))
-            await for_ever()
-    await striking
-    await no_cancel_is_left()
-    cut.heal()
+            fault_task = asyncio.create_task(cause_outage(lease))
+            await wait_forever()
+    await fault_task
+    await assert_no_pending_cancel()
+    proxied.heal()
 
 
-# ---- guards, and cancellations by others ----
+# ---- guards and external cancellation ----
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
-async def test_a_cancellation_by_others_wins(plain: Tasks, clock: Clock, held: bool, loop_kind: str) -> None:
+async def test_external_cancellation_takes_precedence_over_lock_lost(
+    plain: Tasks, clock: Clock, held: bool, loop_kind: str
+) -> None:
     """A cancellation that comes before the end of the block takes precedence over the loss."""
     lock = plain.lock(timeout=30)
-    came: set[str] = set()
+    outcomes: set[str] = set()
 
     async def work(order: list[str], inside: asyncio.Event) -> None:
         if held:
@@ -221,10 +227,10 @@ async def test_a_cancellation_by_others_wins(plain: Tasks, clock: Clock, held: b
         try:
             async with lock.guard():
                 inside.set()
-                await for_ever()
+                await wait_forever()
         except LockLost:
             order.append("lost")
-            await for_ever()
+            await wait_forever()
         except CancelledError:
             order.append("cancelled")
             raise
@@ -246,43 +252,45 @@ async def test_a_cancellation_by_others_wins(plain: Tasks, clock: Clock, held: b
         assert task.cancelled()
         assert task.cancelling() == 1
         assert order == (before or ["cancelled"]), f"after {after} turns"
-        came.update(order)
+        outcomes.update(order)
         await delete(plain)
-    assert came == {"lost", "cancelled"}
+    assert outcomes == {"lost", "cancelled"}
 
 
 @pytest.mark.parametrize("first", ["guard", "others"])
 @in_tasks
-async def test_both_cancel_in_the_same_turn(plain: Tasks, clock: Clock, first: str, loop_kind: str) -> None:
+async def test_external_cancel_propagates_if_the_guard_cancels_in_the_same_iteration(
+    plain: Tasks, clock: Clock, first: str, loop_kind: str
+) -> None:
     lock = plain.lock(timeout=30)
     guard = lock.guard()
-    struck: list[bool] = []
+    guard_cancelled: list[bool] = []
 
     async def work() -> None:
         async with guard:
             inside.set()
-            await for_ever()
+            await wait_forever()
 
-    def both(watcher: asyncio.Task[bool]) -> None:
+    def cancel_twice(watcher: asyncio.Task[bool]) -> None:
         if first == "others":
             task.cancel()
-        strike(watcher)
+        cancel_block(watcher)
         if first == "guard":
             task.cancel()
-        struck.append(guard._was_cancelled)
+        guard_cancelled.append(guard._was_cancelled)
 
     inside = asyncio.Event()
     task = asyncio.create_task(work())
     await inside.wait()
-    strike = guard._cancel_block
+    cancel_block = guard._cancel_block
     watcher = guard._watcher
     assert watcher is not None
-    watcher.remove_done_callback(strike)
-    watcher.add_done_callback(both)
+    watcher.remove_done_callback(cancel_block)
+    watcher.add_done_callback(cancel_twice)
     clock(30)
     with pytest.raises(CancelledError):
         await task
-    assert struck == [True]
+    assert guard_cancelled == [True]
     assert task.cancelled()
     assert task.cancelling() == 1, "that of the others; its own is taken back"
     nothing_left(plain.servers)
@@ -290,41 +298,45 @@ async def test_both_cancel_in_the_same_turn(plain: Tasks, clock: Clock, first: s
 
 @pytest.mark.parametrize("lost", ["outer", "inner", "both"])
 @in_tasks
-async def test_guards_of_two_locks(plain: Tasks, clock: Clock, lost: str, loop_kind: str) -> None:
+async def test_nested_guards_raise_lock_lost_for_the_lock_that_was_lost(
+    plain: Tasks, clock: Clock, lost: str, loop_kind: str
+) -> None:
     outer, inner = plain.lock("outer", timeout=None), plain.lock("inner", timeout=None)
 
-    async def strike() -> None:
+    async def delete_keys() -> None:
         await turns()
         for name in ("outer", "inner"):
             if lost in (name, "both"):
                 raw(plain.servers[0], "DEL", name)
-        clock(DUE)
+        clock(RENEWAL_DUE)
 
-    striking: asyncio.Task[None] | None = None
+    fault_task: asyncio.Task[None] | None = None
     with pytest.raises(LockLost, match=GONE) as caught:
         async with outer.guard(), inner.guard():
-            striking = asyncio.create_task(strike())
-            await for_ever()
+            fault_task = asyncio.create_task(delete_keys())
+            await wait_forever()
     name = caught.value.lock_name
     assert name in ("outer", "inner") if lost == "both" else name == lost
     assert isinstance(caught.value.__cause__, CancelledError)
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     assert outer.lease is None
     assert not inner.held
     assert inner.lease is None or lost == "both"  # the other loss may have cancelled its release
-    assert striking is not None
-    await striking
+    assert fault_task is not None
+    await fault_task
     nothing_left(plain.servers)
 
 
 @in_tasks
-async def test_a_guard_around_a_group(plain: Tasks, clock: Clock, loop_kind: str) -> None:
+async def test_guard_around_a_task_group_cancels_all_its_tasks(
+    plain: Tasks, clock: Clock, loop_kind: str
+) -> None:
     """All tasks of the group are cancelled."""
     lock, ended = plain.lock(timeout=None), []
 
     async def child() -> None:
         try:
-            await for_ever()
+            await wait_forever()
         except CancelledError:
             ended.append("cancelled")
             raise
@@ -332,26 +344,28 @@ async def test_a_guard_around_a_group(plain: Tasks, clock: Clock, loop_kind: str
     with pytest.raises(LockLost, match=GONE):
         async with lock.guard(), asyncio.TaskGroup() as group:
             children = [group.create_task(child()) for _ in range(3)]
-            losing = asyncio.create_task(lose(plain, "deleted", clock))
+            losing = asyncio.create_task(lose_lease(plain, "deleted", clock))
     assert ended == ["cancelled"] * 3
     assert all(one.cancelled() for one in children)
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     await losing
 
 
 @in_tasks
-async def test_a_guard_in_a_group(plain: Tasks, clock: Clock, loop_kind: str) -> None:
+async def test_lock_lost_in_a_guarded_child_task_fails_the_task_group(
+    plain: Tasks, clock: Clock, loop_kind: str
+) -> None:
     """A loss in one task makes the group fail."""
     ended: list[str] = []
 
     async def work() -> None:
         async with plain.lock(timeout=None).guard():
             inside.set()
-            await for_ever()
+            await wait_forever()
 
     async def sibling() -> None:
         try:
-            await for_ever()
+            await wait_forever()
         except CancelledError:
             ended.append("cancelled")
             raise
@@ -362,13 +376,13 @@ async def test_a_guard_in_a_group(plain: Tasks, clock: Clock, loop_kind: str) ->
             group.create_task(work())
             group.create_task(sibling())
             await inside.wait()
-            await lose(plain, "deleted", clock)
-            await for_ever()
+            await lose_lease(plain, "deleted", clock)
+            await wait_forever()
     (error,) = caught.value.exceptions
     assert isinstance(error, LockLost)
     assert ended == ["cancelled"]
-    await no_cancel_is_left()
-    with pytest.raises(ExceptionGroup) as caught:  # the guard lets the cancellation by the group pass
+    await assert_no_pending_cancel()
+    with pytest.raises(ExceptionGroup) as caught:  # the guard propagates the group's cancellation
         async with asyncio.TaskGroup() as group:
             inside.clear()
             guarded = group.create_task(work())
@@ -379,59 +393,59 @@ async def test_a_guard_in_a_group(plain: Tasks, clock: Clock, loop_kind: str) ->
     nothing_left(plain.servers)
 
 
-@pytest.mark.parametrize("ends", ["lost", "time", "both"])
+@pytest.mark.parametrize("cause", ["lost", "time", "both"])
 @pytest.mark.parametrize("outside", [True, False], ids=["around", "inside"])
 @in_tasks
-async def test_a_guard_with_a_time_limit(
-    plain: Tasks, clock: Clock, ends: str, outside: bool, loop_kind: str
+async def test_guard_nested_with_asyncio_timeout_raises_the_error_of_whichever_fires(
+    plain: Tasks, clock: Clock, cause: str, outside: bool, loop_kind: str
 ) -> None:
-    """The error is that of the one which has ended the block; if both have, that of the outer one."""
+    """If the guard and the timeout both cancel the block, the outer one raises its error."""
     lock = plain.lock(timeout=30)
-    limit = asyncio.timeout(None)
+    timeout_scope = asyncio.timeout(None)
     loop = asyncio.get_running_loop()
 
-    async def strike() -> None:
+    async def trigger() -> None:
         await turns()
-        if ends != "lost":
-            limit.reschedule(loop.time())
-            await turns(2)  # so that both come before the task runs, or nearly
-        if ends != "time":
+        if cause != "lost":
+            timeout_scope.reschedule(loop.time())
+            await turns(2)  # so that both fire at about the same time, before the task runs
+        if cause != "time":
             clock(30)
 
     async def body() -> None:
-        asyncio.create_task(strike()).add_done_callback(lambda _: order.append("struck"))
-        await for_ever()
+        asyncio.create_task(trigger()).add_done_callback(lambda _: order.append("struck"))
+        await wait_forever()
 
     order: list[str] = []
     wanted: tuple[type[Exception], ...] = {
         "lost": (LockLost,), "time": (TimeoutError,), "both": (LockLost, TimeoutError),
-    }[ends]  # fmt: skip
+    }[cause]  # fmt: skip
     with pytest.raises(wanted):
         if outside:
-            async with limit, lock.guard():
+            async with timeout_scope, lock.guard():
                 await body()
         else:
-            async with lock.guard(), limit:
+            async with lock.guard(), timeout_scope:
                 await body()
     await soon(lambda: order)
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     await delete(plain)
 
 
 @in_tasks
-async def test_a_lock_released_in_its_guard(plain: Tasks) -> None:
-    """This is no loss. The end of the block reports that there is nothing to release."""
+async def test_guard_raises_lock_not_owned_if_its_body_releases_the_lock(plain: Tasks) -> None:
+    """A release is not a loss. The end of the block reports that there is nothing to release."""
     lock = plain.lock(timeout=None)
     with pytest.raises(LockNotOwned) as caught:
         async with lock.guard():
             await lock.release()
             await asyncio.sleep(0.01)
     assert not isinstance(caught.value, LockLost)
-    await no_cancel_is_left()
+    await assert_no_pending_cancel()
     nothing_left(plain.servers)
 
 
-def test_a_guard_without_a_task(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_guard_outside_a_task_raises_runtime_error(engine_kind: str, valkeys: LocalNodes) -> None:
     guard = Lock(valkeys[0].url, NAME, engine=engine_kind).guard()
     with pytest.raises(RuntimeError, match="belongs to a task"):
         guard.__aenter__().send(None)

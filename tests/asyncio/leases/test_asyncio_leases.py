@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from redbolt import Lease, LockLost
-from tests.asyncio.leases.helpers import DUE, GONE, RAN_OUT, Clock
+from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, Clock
 from tests.support.event_loops import soon, turns
 from tests.support.renewing import age, count, lease_of, lives, once_more
 from tests.support.tasks import Tasks, all_answered, delete, in_tasks
@@ -19,10 +19,12 @@ from tests.support.waiting import NAME
 # ---- renewal, and its end ----
 
 
-@pytest.mark.parametrize("keeps", [True, False], ids=["kept", "forgotten"])
+@pytest.mark.parametrize("keeps_task", [True, False], ids=["kept", "forgotten"])
 @in_tasks
-async def test_it_ends_with_the_task(for_tasks: Tasks, clock: Clock, keeps: bool, loop_kind: str) -> None:
-    """Also if the finished task is still referenced. The lock object exists all the time."""
+async def test_renewal_stops_when_the_holding_task_ends(
+    for_tasks: Tasks, clock: Clock, keeps_task: bool, loop_kind: str
+) -> None:
+    """Renewal stops even if the finished task and the lock object are still referenced."""
     lock = for_tasks.lock(timeout=None)
 
     async def work() -> Lease:
@@ -32,14 +34,14 @@ async def test_it_ends_with_the_task(for_tasks: Tasks, clock: Clock, keeps: bool
 
     tasks = [asyncio.create_task(work())]
     lease = await tasks[0]
-    if not keeps:
+    if not keeps_task:
         tasks.clear()
         gc.collect()
     await turns()
     age(for_tasks)
     async with for_tasks.lock("witness", timeout=None) as witness:
         for number in (1, 2):
-            clock(DUE)
+            clock(RENEWAL_DUE)
             await asyncio.to_thread(once_more, lease_of(witness), number)
     assert count(lease) == 0
     assert max(lives(for_tasks)) <= 12_000
@@ -49,7 +51,7 @@ async def test_it_ends_with_the_task(for_tasks: Tasks, clock: Clock, keeps: bool
 # ---- on_lost ----
 
 
-class Told:
+class LossRecorder:
     """Records the calls of ``on_lost``, and their threads."""
 
     def __init__(self) -> None:
@@ -66,7 +68,7 @@ class Told:
         await asyncio.sleep(0)
         self.note(lease, reason)
 
-    async def once(self) -> tuple[Lease, str]:
+    async def single_call(self) -> tuple[Lease, str]:
         """Wait for the call, and check that it is the only one."""
         await soon(lambda: self.calls, what="on_lost is called")
         await asyncio.sleep(0.02)
@@ -75,52 +77,52 @@ class Told:
         return self.calls[0]
 
 
-@pytest.mark.parametrize("form", ["note", "note_later"], ids=["function", "coroutine function"])
-@pytest.mark.parametrize("way", ["deleted", "ran out"])
+@pytest.mark.parametrize("callback_kind", ["note", "note_later"], ids=["function", "coroutine function"])
+@pytest.mark.parametrize("mode", ["deleted", "ran out"])
 @in_tasks
 async def test_on_lost_is_called_once_in_the_event_loop(
-    for_tasks: Tasks, clock: Clock, form: str, way: str, loop_kind: str
+    for_tasks: Tasks, clock: Clock, callback_kind: str, mode: str, loop_kind: str
 ) -> None:
-    told = Told()
-    lock = for_tasks.lock(timeout=None if way == "deleted" else 30, on_lost=getattr(told, form))
+    recorder = LossRecorder()
+    lock = for_tasks.lock(timeout=None if mode == "deleted" else 30, on_lost=getattr(recorder, callback_kind))
     await lock.acquire()
     lease = lease_of(lock)
-    if way == "deleted":
+    if mode == "deleted":
         await delete(for_tasks)
-        clock(DUE)
+        clock(RENEWAL_DUE)
     else:
         clock(30)
-    assert await told.once() == (lease, GONE if way == "deleted" else RAN_OUT)
+    assert await recorder.single_call() == (lease, GONE if mode == "deleted" else RAN_OUT)
     assert not lock.held
     await delete(for_tasks)
     with pytest.raises(LockLost):
         await lock.release()
     async with lock:
         pass
-    assert len(told.calls) == 1
+    assert len(recorder.calls) == 1
 
 
-@pytest.mark.parametrize("form", ["function", "coroutine function"])
+@pytest.mark.parametrize("callback_kind", ["function", "coroutine function"])
 @in_tasks
-async def test_an_on_lost_that_fails_is_logged(
-    plain: Tasks, clock: Clock, caplog: pytest.LogCaptureFixture, form: str, loop_kind: str
+async def test_exception_in_on_lost_is_logged(
+    plain: Tasks, clock: Clock, caplog: pytest.LogCaptureFixture, callback_kind: str, loop_kind: str
 ) -> None:
     """The exception does not reach the exception handler of the loop."""
 
     def fails(lease: Lease, reason: str) -> None:
         raise ZeroDivisionError(reason)
 
-    async def fails_later(lease: Lease, reason: str) -> None:
+    async def fails_async(lease: Lease, reason: str) -> None:
         await asyncio.sleep(0)
         raise ZeroDivisionError(reason)
 
-    lock = plain.lock(timeout=None, on_lost=fails if form == "function" else fails_later)
+    lock = plain.lock(timeout=None, on_lost=fails if callback_kind == "function" else fails_async)
     await lock.acquire()
     await delete(plain)
-    clock(DUE)
-    await soon(lambda: [one for one in caplog.records if one.name == "redbolt"])
+    clock(RENEWAL_DUE)
+    await soon(lambda: [log_record for log_record in caplog.records if log_record.name == "redbolt"])
     await asyncio.sleep(0.02)
-    (record,) = [one for one in caplog.records if one.name == "redbolt"]
+    (record,) = [log_record for log_record in caplog.records if log_record.name == "redbolt"]
     assert record.levelno == logging.ERROR
     assert record.getMessage() == f"the on_lost callback of lock '{NAME}' has failed"
     assert record.exc_info is not None

@@ -26,7 +26,7 @@ from tests.support.waiting import NAME
 
 @in_tasks
 async def test_the_lock_belongs_to_the_task_that_calls_acquire(for_tasks: Tasks, loop_kind: str) -> None:
-    """Whichever task runs the call."""
+    """The task that creates the coroutine is the holder, even if another task runs it."""
     lock = for_tasks.lock()
 
     async def by_timeout() -> bool:
@@ -96,7 +96,7 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
     nothing_left(for_tasks.servers)
 
 
-def test_calls_without_a_loop(for_tasks: Tasks, loop_kind: str) -> None:
+def test_coroutines_can_be_created_but_not_run_outside_a_loop(for_tasks: Tasks, loop_kind: str) -> None:
     lock = for_tasks.lock()
     assert (lock.lease, lock.held) == (None, False)
     for make in (lock.acquire, lock.release, lock.owned, lambda: lock.extend(1), lock.locked):
@@ -117,20 +117,20 @@ def test_calls_without_a_loop(for_tasks: Tasks, loop_kind: str) -> None:
 
 @in_tasks
 async def test_tasks_and_threads_exclude_one_another(for_tasks: Tasks, loop_kind: str) -> None:
-    """Also if both are in one thread."""
-    mine, theirs = for_tasks.lock(), for_tasks.thread_lock()
-    await mine.acquire()
-    assert not theirs.acquire(blocking=False)
-    assert not await asyncio.to_thread(theirs.acquire, blocking=False)
+    """A task and a sync caller exclude each other even within one thread."""
+    async_lock, sync_lock = for_tasks.lock(), for_tasks.thread_lock()
+    await async_lock.acquire()
+    assert not sync_lock.acquire(blocking=False)
+    assert not await asyncio.to_thread(sync_lock.acquire, blocking=False)
     with pytest.raises(LockNotOwned):
-        theirs.release()
-    await mine.release()
-    assert theirs.acquire(blocking=False)
-    assert await refused(mine)
-    assert not await mine.acquire(blocking=False)
+        sync_lock.release()
+    await async_lock.release()
+    assert sync_lock.acquire(blocking=False)
+    assert await refused(async_lock)
+    assert not await async_lock.acquire(blocking=False)
     with pytest.raises(LockNotOwned):
-        await mine.release()
-    theirs.release()
+        await async_lock.release()
+    sync_lock.release()
     nothing_left(for_tasks.servers)
 
 
@@ -151,9 +151,9 @@ async def test_a_nested_acquire_that_another_task_runs_counts_for_its_caller(
 async def test_force_unlock_raises_if_the_servers_are_unreachable(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
-    with Cut("ReentrantLock", engine_kind, list(valkeys)) as cut:
-        lock = cut.lock()
+    with Cut("ReentrantLock", engine_kind, list(valkeys)) as proxied:
+        lock = proxied.lock()
         assert isinstance(lock, ReentrantLock)
-        cut.cut()
+        proxied.cut()
         with pytest.raises(NodesUnavailable, match="cannot free"):
             await lock.force_unlock()

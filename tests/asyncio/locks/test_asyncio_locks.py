@@ -1,4 +1,4 @@
-"""The locks for tasks with their own clients, and with servers that fail."""
+"""asyncio locks with asyncio clients, and with servers that fail."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from tests.support.waiting import LOCK_TYPES, NAME, calls
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+def proxied(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
     """The servers of a lock, for each API class, which can be disconnected."""
     with Cut(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @in_tasks
-async def test_a_client_of_redis_py_for_asyncio(engine_kind: str, valkey: LocalNode) -> None:
+async def test_locks_accept_a_redis_py_asyncio_client(engine_kind: str, valkey: LocalNode) -> None:
     client = redis.asyncio.Redis.from_url(valkey.url, socket_timeout=LIMIT)
     async with (
         Lock(client, NAME, 10, engine=engine_kind),
@@ -50,11 +50,13 @@ async def test_a_client_of_redis_py_for_asyncio(engine_kind: str, valkey: LocalN
 
 @pytest.mark.slow
 @in_tasks
-async def test_nodes_that_cannot_be_reached(cut: Cut, loop_kind: str) -> None:
-    lock, other = cut.lock(), cut.lock("other")
+async def test_calls_raise_while_the_nodes_are_unreachable_and_release_can_be_retried(
+    proxied: Cut, loop_kind: str
+) -> None:
+    lock, other = proxied.lock(), proxied.lock("other")
     await lock.acquire()
-    cut.cut()
-    addresses = {redbolt.Node.from_url(url).address for url in cut.urls}
+    proxied.cut()
+    addresses = {redbolt.Node.from_url(url).address for url in proxied.urls}
     for call in (
         lambda: other.acquire(blocking=False),
         lambda: other.acquire(blocking_timeout=0.1),
@@ -71,15 +73,15 @@ async def test_nodes_that_cannot_be_reached(cut: Cut, loop_kind: str) -> None:
     with pytest.raises(ReleaseUnconfirmed, match="it can be tried again"):
         await lock.release()
     assert not lock.held
-    cut.heal()
-    await _released(lock)
-    nothing_left(cut.servers)
+    proxied.heal()
+    await _retry_release(lock)
+    nothing_left(proxied.servers)
 
 
-async def _released(lock: AnyLock) -> None:
-    """Release again until the nodes answer: they may be backing off."""
+async def _retry_release(lock: AnyLock) -> None:
+    """Retry the release until it is confirmed, because reconnects may still be backing off."""
 
-    async def tried() -> bool:
+    async def try_release() -> bool:
         try:
             await lock.release()
         except ReleaseUnconfirmed:
@@ -87,7 +89,7 @@ async def _released(lock: AnyLock) -> None:
         return True
 
     for _ in range(int(100 * SLACK)):
-        if await tried():
+        if await try_release():
             return
         await asyncio.sleep(0.02)
     raise Late("the release is not confirmed")
@@ -97,21 +99,21 @@ async def _released(lock: AnyLock) -> None:
 @pytest.mark.timing
 @in_tasks
 async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, valkeys: LocalNodes) -> None:
-    """The pending undo is under way already, and the release does not wait for its reply in vain."""
+    """The background undo is already in flight, and the release does not time out waiting for its reply."""
     took = []
     for _ in range(3):
-        with Cut("Lock", engine_kind, list(valkeys)) as cut:
-            lock = cut.lock()
+        with Cut("Lock", engine_kind, list(valkeys)) as proxied:
+            lock = proxied.lock()
             await lock.acquire()
-            cut.cut()
+            proxied.cut()
             with pytest.raises(NodesUnavailable):
                 await lock.owned()
             with pytest.raises(ReleaseUnconfirmed):
                 await lock.release()
-            cut.heal()
+            proxied.heal()
             await asyncio.sleep(0.02)
             started = time.monotonic()
-            await _released(lock)
+            await _retry_release(lock)
             took.append(time.monotonic() - started)
     with check_of_time():
         assert min(took) < 0.5 * SLACK
@@ -119,11 +121,13 @@ async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, val
 
 @pytest.mark.timing
 @in_tasks
-async def test_nodes_that_do_not_answer(cut: Cut, clock: Callable[[float], None]) -> None:
+async def test_release_raises_release_unconfirmed_when_the_node_timeout_expires(
+    proxied: Cut, clock: Callable[[float], None]
+) -> None:
     """The node timeout follows the clock of the library."""
-    lock = cut.lock(timeout=60)
+    lock = proxied.lock(timeout=60)
     await lock.acquire()
-    cut.hold()
+    proxied.hold()
     releasing = asyncio.create_task(lock.release())
     await turns()
     started = time.monotonic()
@@ -134,13 +138,13 @@ async def test_nodes_that_do_not_answer(cut: Cut, clock: Callable[[float], None]
         assert time.monotonic() - started < 0.7 * SLACK, (
             "at once, and not when the loop looks at the clock anyway"
         )
-    cut.heal()
-    await _released(lock)
-    nothing_left(cut.servers)
+    proxied.heal()
+    await _retry_release(lock)
+    nothing_left(proxied.servers)
 
 
 @in_tasks
-async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: LocalNodes) -> None:
+async def test_wrong_password_raises_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
     """A wrong password is an error at once: waiting does not help."""
     for lock_type in LOCK_TYPES:
         servers = list(valkeys)[: LOCK_TYPES[lock_type]]
@@ -156,7 +160,7 @@ async def test_servers_that_are_not_set_up_for_it(engine_kind: str, valkeys: Loc
 
 
 @in_tasks
-async def test_a_locker_tries_so_often(engine_kind: str, valkey: LocalNode) -> None:
+async def test_locker_makes_at_most_retry_times_attempts(engine_kind: str, valkey: LocalNode) -> None:
     locker = Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
     raw(valkey, "SET", "key", "text")
     for times in (1, 3):

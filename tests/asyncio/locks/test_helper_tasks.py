@@ -1,4 +1,4 @@
-"""A task that the holder has started while holding can extend that lease, and no later one."""
+"""A task that is started while its parent holds a lock can extend that lease, but no later lease."""
 
 import asyncio
 
@@ -9,7 +9,7 @@ from redbolt._base.log import warn_once
 from tests.support.tasks import in_tasks
 
 
-async def later(event, call):
+async def call_after(event, call):
     await event.wait()
     return await call()
 
@@ -23,7 +23,7 @@ async def test_a_heartbeat_extends_the_lease_of_its_holder(for_tasks, how):
     )()
 
     async def heartbeat():
-        async with for_tasks.lock("another"):  # its own locks do not hide the holder's
+        async with for_tasks.lock("another"):  # the helper's own locks do not hide the holder's
             return await lock.reacquire() and await asyncio.create_task(extend())
 
     async def extend():
@@ -35,25 +35,25 @@ async def test_a_heartbeat_extends_the_lease_of_its_holder(for_tasks, how):
 
 
 @in_tasks
-async def test_it_extends_no_later_lease_and_releases_none(for_tasks):
-    lock, go = for_tasks.lock(timeout=50), asyncio.Event()
-    tasks = [asyncio.create_task(later(go, lock.reacquire))]  # before the first lease
+async def test_helper_task_can_neither_extend_a_later_lease_nor_release(for_tasks):
+    lock, proceed = for_tasks.lock(timeout=50), asyncio.Event()
+    tasks = [asyncio.create_task(call_after(proceed, lock.reacquire))]  # before the first lease
     async with lock:
-        tasks.append(asyncio.create_task(later(go, lock.reacquire)))
-    tasks.append(asyncio.create_task(later(go, lock.reacquire)))  # between the two
+        tasks.append(asyncio.create_task(call_after(proceed, lock.reacquire)))
+    tasks.append(asyncio.create_task(call_after(proceed, lock.reacquire)))  # between the two leases
     async with lock:
-        tasks.append(asyncio.create_task(later(go, lock.release)))
-        go.set()
+        tasks.append(asyncio.create_task(call_after(proceed, lock.release)))
+        proceed.set()
         results = await asyncio.gather(*tasks, return_exceptions=True)
     assert [type(result) for result in results] == [LockNotOwned] * 4
 
 
 @in_tasks
-async def test_owned_is_false_there_and_names_the_option_once(for_tasks, caplog):
+async def test_owned_is_false_in_a_helper_task_and_suggests_thread_local_once(for_tasks, caplog):
     warn_once.cache_clear()
-    lock, go = for_tasks.lock(timeout=50), asyncio.Event()
-    go.set()
+    lock, proceed = for_tasks.lock(timeout=50), asyncio.Event()
+    proceed.set()
     async with lock:
         assert await lock.owned()
-        assert not any([await asyncio.create_task(later(go, lock.owned)) for _ in range(2)])
+        assert not any([await asyncio.create_task(call_after(proceed, lock.owned)) for _ in range(2)])
     assert ["thread_local=False" in message for message in caplog.messages] == [True]

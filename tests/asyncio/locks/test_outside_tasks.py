@@ -20,7 +20,7 @@ async def in_callback(coroutine):
     return (await ended)[0]
 
 
-def test_a_block_does_not_begin(task_lock, valkey):
+def test_aenter_outside_a_task_raises_runtime_error(task_lock, valkey):
     error = asyncio.run(in_callback(task_lock.__aenter__()))
 
     assert isinstance(error, RuntimeError)
@@ -28,7 +28,7 @@ def test_a_block_does_not_begin(task_lock, valkey):
     assert raw(valkey, "DBSIZE") == 0
 
 
-def test_a_block_ends_without_an_error_and_awaits_nothing(task_lock):
+def test_aexit_outside_a_task_returns_without_awaiting(task_lock):
     async def work():
         await task_lock.__aenter__()
         return await in_callback(task_lock.__aexit__(None, None, None))

@@ -17,20 +17,20 @@ from tests.support.proxy import FaultProxy
 @pytest.fixture(
     params=[("asyncio", 1), ("asyncio", 5), ("uvloop", 1)], ids=["Lock", "RedLock", "Lock-uvloop"]
 )
-def where(request: pytest.FixtureRequest) -> tuple[str, int]:
+def loop_and_node_count(request: pytest.FixtureRequest) -> tuple[str, int]:
     """The kind of loop, and the number of servers."""
-    where: tuple[str, int] = request.param
-    return where
+    loop_and_node_count: tuple[str, int] = request.param
+    return loop_and_node_count
 
 
 @pytest.fixture
-def loop_kind(where: tuple[str, int]) -> str:
-    return where[0]
+def loop_kind(loop_and_node_count: tuple[str, int]) -> str:
+    return loop_and_node_count[0]
 
 
 @pytest.fixture
-def urls(where: tuple[str, int], valkeys: LocalNodes) -> list[str]:
-    return [node.url for node in valkeys][: where[1]]
+def urls(loop_and_node_count: tuple[str, int], valkeys: LocalNodes) -> list[str]:
+    return [node.url for node in valkeys][: loop_and_node_count[1]]
 
 
 @pytest.fixture
@@ -46,10 +46,10 @@ def slow_urls(urls: list[str], valkeys: LocalNodes) -> Iterator[list[str]]:
 
 
 @pytest.fixture(autouse=True)
-def _nobody_complains(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+def _no_warnings_logged(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     """Check that neither asyncio nor the library logs a warning."""
     with caplog.at_level(logging.WARNING):
         yield
         gc.collect()
-    said = [record.getMessage() for when in ("setup", "call") for record in caplog.get_records(when)]
-    assert not said, said
+    messages = [record.getMessage() for when in ("setup", "call") for record in caplog.get_records(when)]
+    assert not messages, messages

@@ -1,4 +1,4 @@
-"""Shared by the tests of event loops."""
+"""Helpers for the event loop tests."""
 
 from __future__ import annotations
 
@@ -10,23 +10,23 @@ from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import new_loop
 
-LIMIT = 5.0 * SLACK
-"""Seconds that a node may take: long, because slowness is not tested here."""
+NODE_TIMEOUT = 5.0 * SLACK
+"""In seconds. The timeout is long, because slowness is not tested here."""
 
 AnyLock = Lock | RedLock | ReentrantLock
 
 
-def lock_at(
+def make_lock(
     urls: Sequence[str], engine_kind: str, name: str = "name", timeout: float | None = 10, **options: Any
 ) -> AnyLock:
-    options = {"engine": engine_kind, "node_timeout": LIMIT, **options}
+    options = {"engine": engine_kind, "node_timeout": NODE_TIMEOUT, **options}
     return (
         Lock(urls[0], name, timeout, **options) if len(urls) == 1 else RedLock(urls, name, timeout, **options)
     )
 
 
 def run(main: Coroutine[Any, Any, Any], loop_kind: str = "asyncio", debug: bool = True) -> Any:
-    """Like `asyncio.run`, in debug mode. What the loop reports is logged."""
+    """Like `asyncio.run`, in debug mode. Errors that reach the loop are logged."""
     with asyncio.Runner(debug=debug, loop_factory=lambda: new_loop(loop_kind)) as runner:
         runner.get_loop().slow_callback_duration = 3600.0  # the machine may be slow
         return runner.run(main)
@@ -44,13 +44,13 @@ def connections(urls: Sequence[str]) -> int:
     return sum(int(raw(url, "INFO", "clients")["connected_clients"]) for url in urls)
 
 
-def no_key_is_left(urls: Sequence[str], limit: float = 2.0) -> None:
-    eventually(lambda: not keys(urls), limit, "no key is left")
+def assert_no_keys_left(urls: Sequence[str], timeout: float = 2.0) -> None:
+    eventually(lambda: not keys(urls), timeout, "no key is left")
 
 
-async def started(call: Coroutine[Any, Any, Any], turns: int) -> asyncio.Task[Any]:
-    """Start a task, and let the loop turn so often."""
+async def start_task(call: Coroutine[Any, Any, Any], iterations: int) -> asyncio.Task[Any]:
+    """Start a task, and run the loop for the given number of iterations."""
     task = asyncio.create_task(call)
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)
     return task

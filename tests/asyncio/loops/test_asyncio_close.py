@@ -1,4 +1,4 @@
-"""Closing a lock in each of its states, and coroutines that do not run to their end."""
+"""Closing connections in each state of a lock, and abandoned coroutines."""
 
 from __future__ import annotations
 
@@ -19,7 +19,15 @@ import redbolt.asyncio
 from redbolt import LockError, LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._waiting import outage
 from redbolt._waiting import queue as queues
-from tests.asyncio.loops.helpers import LIMIT, connections, keys, lock_at, no_key_is_left, run, started
+from tests.asyncio.loops.helpers import (
+    NODE_TIMEOUT,
+    assert_no_keys_left,
+    connections,
+    keys,
+    make_lock,
+    run,
+    start_task,
+)
 from tests.support.clients import eventually, raw
 from tests.support.event_loops import new_loop, soon
 from tests.support.requests import InBackground
@@ -29,7 +37,7 @@ from tests.support.waiting import settled
 
 
 async def idle(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
-    async with lock_at(urls, engine_kind):
+    async with make_lock(urls, engine_kind):
         pass
     return []
 
@@ -40,71 +48,71 @@ async def fresh(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
 
 async def trying(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
     await idle(urls, engine_kind)
-    return [await started(take_and_release(urls, engine_kind), random.randint(0, 4))]
+    return [await start_task(take_and_release(urls, engine_kind), random.randint(0, 4))]
 
 
 async def releasing(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
-    lock = lock_at(urls, engine_kind)
+    lock = make_lock(urls, engine_kind)
     assert await lock.acquire()
-    return [await started(lock.release(), random.randint(0, 4))]
+    return [await start_task(lock.release(), random.randint(0, 4))]
 
 
 async def extending(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
-    lock = lock_at(urls, engine_kind)
+    lock = make_lock(urls, engine_kind)
     assert await lock.acquire()
 
     extension = lock.extend(20)
-    task = await started(extension, random.randint(0, 4))
+    task = await start_task(extension, random.randint(0, 4))
 
-    async def after() -> None:
+    async def release_after_extend() -> None:
         try:
             await task
         finally:
             await released
 
     released = lock.release()
-    return [asyncio.create_task(after())]
+    return [asyncio.create_task(release_after_extend())]
 
 
 async def waiting(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
     for url in urls:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
     tasks = [asyncio.create_task(take_and_release(urls, engine_kind)) for _ in range(2)]
-    queue = lock_at(urls, engine_kind)._wait_queue
+    queue = make_lock(urls, engine_kind)._wait_queue
     await soon(lambda: len(queue.waiters) == 2)
     await asyncio.sleep(random.choice((0, 0, 0.01)))
     return tasks
 
 
 async def take_and_release(urls: list[str], engine_kind: str) -> None:
-    async with lock_at(urls, engine_kind, sleep=0.02):
+    async with make_lock(urls, engine_kind, sleep=0.02):
         pass
 
 
 STATES = {each.__name__: each for each in (fresh, idle, trying, releasing, extending, waiting)}
 
 
-async def _by_loop() -> None:
+async def _async_close() -> None:
     await redbolt.asyncio.close()
 
 
-async def _by_all() -> None:
+async def _sync_close() -> None:
     redbolt.close()
 
 
-async def _by_thread() -> None:
+async def _close_in_thread() -> None:
     await asyncio.to_thread(redbolt.close)
 
 
-async def _twice() -> None:
+async def _close_repeatedly() -> None:
     await redbolt.asyncio.close()
     redbolt.close()
     await redbolt.asyncio.close()
 
 
-@pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread, _twice])
+@pytest.mark.parametrize("close", [_async_close, _sync_close, _close_in_thread, _close_repeatedly])
 @pytest.mark.parametrize("state", STATES)
-def test_close_in_the_middle(
+def test_locks_keep_working_after_a_close_during_any_operation(
     engine_kind: str,
     loop_kind: str,
     urls: list[str],
@@ -119,14 +127,14 @@ def test_close_in_the_middle(
         for url in urls:
             if raw(url, "GET", "name") == b"somebody else's":
                 raw(url, "DEL", "name")
-        results = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), LIMIT)
+        results = await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), NODE_TIMEOUT)
         for result in results:
             known = (NodesUnavailable, ReleaseUnconfirmed, LockLost)
             assert result is None or isinstance(result, known), repr(result)
         await soon(lambda: not keys(urls) or (state == "extending"), what="no key is left")
         for url in urls:
             raw(url, "DEL", "name")
-        async with lock_at(urls, engine_kind):
+        async with make_lock(urls, engine_kind):
             assert keys(urls) - {b"redbolt_queue:{name}"} == {b"name"}
         await soon(lambda: not keys(urls), what="no key is left")
 
@@ -136,24 +144,24 @@ def test_close_in_the_middle(
     assert not [queue for queue in set(queues._queues) - before if queue.waiters]
 
 
-@pytest.mark.parametrize("close", [_by_loop, _by_all, _by_thread])
+@pytest.mark.parametrize("close", [_async_close, _sync_close, _close_in_thread])
 def test_close_retires_connections(
     engine_kind: str, loop_kind: str, urls: list[str], close: Callable[[], Coroutine[Any, Any, None]]
 ) -> None:
-    """It closes the connections of a loop, and those on which its tasks get notifications."""
+    """Closing ends both the loop's command connections and its notification connections."""
 
     async def use() -> None:
-        async with lock_at(urls, engine_kind):
-            waiter = asyncio.ensure_future(lock_at(urls, engine_kind).acquire())
+        async with make_lock(urls, engine_kind):
+            waiter = asyncio.ensure_future(make_lock(urls, engine_kind).acquire())
             await soon(lambda: connections(urls) > before + len(urls), what="the waiter listens")
             waiter.cancel()
             await asyncio.wait([waiter])
         await close()
-        watchdog = len(urls) // 2  # to nodes that were slower than the quorum, for pending undos
-        if len(urls) == 1 and close is _by_loop:
-            watchdog = 1  # that does not close the connections of the watchdog
-        await soon(lambda: connections(urls) <= before + watchdog, what="they are closed")
-        async with lock_at(urls, engine_kind):
+        watchdog_connections = len(urls) // 2  # for undos on nodes that were slower than the quorum
+        if len(urls) == 1 and close is _async_close:
+            watchdog_connections = 1  # the async close leaves the watchdog's connection open
+        await soon(lambda: connections(urls) <= before + watchdog_connections, what="they are closed")
+        async with make_lock(urls, engine_kind):
             pass
 
     with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the watchdog has connections of its own
@@ -165,31 +173,31 @@ def test_close_retires_connections(
 
 def test_close_retires_connections_after_the_loop_has_moved_to_another_thread(engine_kind, loop_kind, valkey):
     urls = [valkey.url]
-    lock = lock_at(urls, engine_kind)
+    lock = make_lock(urls, engine_kind)
     before = settled(lambda: connections(urls))
 
     with closing(new_loop(loop_kind)) as loop:
-        InBackground(lambda: loop.run_until_complete(lock.locked())).result(LIMIT)
+        InBackground(lambda: loop.run_until_complete(lock.locked())).result(NODE_TIMEOUT)
         assert connections(urls) > before
 
         loop.run_until_complete(redbolt.asyncio.close())
-        eventually(lambda: connections(urls) <= before, LIMIT, "they are closed")
+        eventually(lambda: connections(urls) <= before, NODE_TIMEOUT, "they are closed")
 
 
-def test_close_while_other_loops_run(
+def test_loops_in_other_threads_keep_locking_through_repeated_closes(
     engine_kind: str, loop_kind: str, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a slow machine, the closes cut every attempt short for over a second, which is logged as an outage.
     monkeypatch.setattr(outage, "_MIN_LOGGED_OUTAGE_NS", 60_000_000_000)
-    over = threading.Event()
+    stop = threading.Event()
     problems: list[BaseException] = []
     name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds
     counts = [0, 0, 0]
 
     async def work(number: int) -> None:
-        while not over.is_set():
+        while not stop.is_set():
             try:
-                async with lock_at(
+                async with make_lock(
                     urls, engine_kind, f"{name} {number % 2}", sleep=0.01, raise_on_release_error=True
                 ):
                     await asyncio.sleep(0)
@@ -206,21 +214,21 @@ def test_close_while_other_loops_run(
     try:
         eventually(lambda: min(counts) > 0, 20, "each loop has had the lock")
     finally:
-        over.set()
+        stop.set()
     for thread in threads:
         thread.result(20)
     assert not problems
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
-# ---- coroutines that do not run to their end ----
+# ---- abandoned coroutines ----
 
 
 def test_a_call_that_is_never_awaited_has_no_effect(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
     async def use() -> None:
-        lock = lock_at(urls, engine_kind)
+        lock = make_lock(urls, engine_kind)
         lock.acquire().close()
         assert lock.lease is None
         assert not keys(urls)
@@ -231,7 +239,7 @@ def test_a_call_that_is_never_awaited_has_no_effect(
         await lock.release()
 
     run(use(), loop_kind)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
 @pytest.mark.parametrize("steps", [1, 2, 3])
@@ -240,9 +248,9 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
     engine_kind, loop_kind, slow_urls, urls, valkeys, how, steps
 ):
     async def use() -> None:
-        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
+        async with make_lock(slow_urls, engine_kind, "before"):  # opens the connections
             pass
-        lock = lock_at(slow_urls, engine_kind)
+        lock = make_lock(slow_urls, engine_kind)
         for node in valkeys:  # so that no reply comes, however slow this process is
             node.pause()
         call = lock.acquire()
@@ -266,7 +274,7 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
             pass
 
     run(use(), loop_kind)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
 @pytest.mark.parametrize("how", ["closed", "dropped"])
@@ -274,25 +282,25 @@ def test_an_abandoned_waiting_acquire_leaves_the_queue(
     engine_kind: str, loop_kind: str, urls: list[str], how: str
 ) -> None:
     async def use() -> None:
-        lock, other = lock_at(urls, engine_kind), lock_at(urls, engine_kind)
+        lock, other = make_lock(urls, engine_kind), make_lock(urls, engine_kind)
         async with lock:
-            # Without a limit this raises LockError, because the task would wait for itself.
-            call = other.acquire(blocking_timeout=LIMIT)
+            # Without a timeout this raises LockError, because the task would wait for itself.
+            call = other.acquire(blocking_timeout=NODE_TIMEOUT)
             awaited = call.send(None)
-            deadline = time.monotonic() + LIMIT
+            deadline = time.monotonic() + NODE_TIMEOUT
             while not other._wait_queue.waiters:  # drives the call as a task would
                 assert time.monotonic() < deadline
-                await asyncio.wait([awaited], timeout=LIMIT)
+                await asyncio.wait([awaited], timeout=NODE_TIMEOUT)
                 awaited._asyncio_future_blocking = False
                 awaited = call.send(None)
-            behind = asyncio.create_task(take_and_release(urls, engine_kind))
+            next_waiter = asyncio.create_task(take_and_release(urls, engine_kind))
             await soon(lambda: len(other._wait_queue.waiters) == 2)
             if how == "closed":
                 call.close()
             del call, awaited
             gc.collect()
             assert len(other._wait_queue.waiters) == 1
-        await asyncio.wait_for(behind, LIMIT)
+        await asyncio.wait_for(next_waiter, NODE_TIMEOUT)
 
     run(use(), loop_kind)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)

@@ -21,7 +21,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
-from tests.asyncio.loops.helpers import keys, lock_at, no_key_is_left, run, started
+from tests.asyncio.loops.helpers import assert_no_keys_left, keys, make_lock, run, start_task
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import new_loop, soon
 from tests.support.programs import expect, finish, program
@@ -29,10 +29,10 @@ from tests.support.requests import InBackground
 
 pytestmark = pytest.mark.usefixtures("manual_gc")
 
-# ---- a loop that is closed in the middle ----
+# ---- closing a loop with calls in progress ----
 
 
-def closed_in(
+def run_and_close_loop(
     state: Callable[[], Coroutine[Any, Any, Any]],
     loop_kind: str,
     after: Callable[[AbstractEventLoop], None] | None = None,
@@ -54,52 +54,52 @@ def closed_in(
     gc.collect()
 
 
-@pytest.mark.parametrize("turns", [1, 2, 3, 5])
-def test_a_loop_that_is_closed_with_a_try_in_flight(
-    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+@pytest.mark.parametrize("iterations", [1, 2, 3, 5])
+def test_closing_a_loop_with_an_attempt_in_flight_leaves_no_key(
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], iterations: int
 ) -> None:
     async def state() -> None:
-        async with lock_at(slow_urls, engine_kind, "before"):  # opens the connections
+        async with make_lock(slow_urls, engine_kind, "before"):  # opens the connections
             pass
-        await started(lock_at(slow_urls, engine_kind).acquire(), turns)
+        await start_task(make_lock(slow_urls, engine_kind).acquire(), iterations)
 
-    closed_in(state, loop_kind)
+    run_and_close_loop(state, loop_kind)
     time.sleep(0.05)  # the attempt has arrived by now, if it was sent
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
     with redbolt.Lock(urls[0], "name", 10, blocking=False, engine=engine_kind):
         pass
 
 
-@pytest.mark.parametrize("turns", [1, 2, 3, 5])
-def test_a_loop_that_is_closed_with_a_release_under_way(
-    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], turns: int
+@pytest.mark.parametrize("iterations", [1, 2, 3, 5])
+def test_closing_a_loop_with_a_release_in_flight_leaves_no_key(
+    engine_kind: str, loop_kind: str, slow_urls: list[str], urls: list[str], iterations: int
 ) -> None:
     async def state() -> None:
-        lock = lock_at(slow_urls, engine_kind)
+        lock = make_lock(slow_urls, engine_kind)
         assert await lock.acquire()
-        await started(lock.release(), turns)
+        await start_task(lock.release(), iterations)
 
-    closed_in(state, loop_kind)
-    no_key_is_left(urls)
+    run_and_close_loop(state, loop_kind)
+    assert_no_keys_left(urls)
 
 
-@pytest.mark.parametrize("verb", ["acquire", "release"])
+@pytest.mark.parametrize("method", ["acquire", "release"])
 def test_a_call_closed_in_the_last_loop_iteration_leaves_no_key(
-    engine_kind: str, loop_kind: str, urls: list[str], verb: str
+    engine_kind: str, loop_kind: str, urls: list[str], method: str
 ) -> None:
-    """The undo does not wait for the next turn of the loop."""
-    lock = lock_at(urls, engine_kind, thread_local=False)
+    """The undo does not wait for the next loop iteration."""
+    lock = make_lock(urls, engine_kind, thread_local=False)
 
     async def state() -> None:
         async with lock:
             pass
-        if verb == "release":
+        if method == "release":
             assert await lock.acquire()
 
-    def last_turn(loop: AbstractEventLoop) -> None:
+    def last_iteration(loop: AbstractEventLoop) -> None:
         async def drop() -> None:
             try:
-                call = getattr(lock, verb)()
+                call = getattr(lock, method)()
                 call.send(None)
                 call.close()
             finally:
@@ -109,22 +109,22 @@ def test_a_call_closed_in_the_last_loop_iteration_leaves_no_key(
         loop.run_forever()
         assert task.exception() is None
 
-    closed_in(state, loop_kind, last_turn)
+    run_and_close_loop(state, loop_kind, last_iteration)
     time.sleep(0.02)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
 @pytest.mark.parametrize("waiters", [1, 3])
-def test_a_loop_that_is_closed_while_tasks_wait(
+def test_closing_a_loop_removes_its_waiters_from_the_queue(
     engine_kind: str, loop_kind: str, urls: list[str], waiters: int
 ) -> None:
     for url in urls:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
-    lock = lock_at(urls, engine_kind)
+    lock = make_lock(urls, engine_kind)
 
     async def state() -> None:
         for _ in range(waiters):
-            await started(lock_at(urls, engine_kind).acquire(), 1)
+            await start_task(make_lock(urls, engine_kind).acquire(), 1)
         await soon(lambda: len(lock._wait_queue.waiters) == waiters)
         await asyncio.sleep(0.02)
 
@@ -132,13 +132,13 @@ def test_a_loop_that_is_closed_while_tasks_wait(
         gc.collect()  # again, since a background thread may have referred to the loop for a moment
         return not lock._wait_queue.waiters
 
-    closed_in(state, loop_kind)
+    run_and_close_loop(state, loop_kind)
     eventually(are_gone)
     for url in urls:
         assert raw(url, "GET", "name") == b"somebody else's"
         raw(url, "DEL", "name")
     time.sleep(0.05)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
     async def take() -> None:
         async with lock:
@@ -147,44 +147,46 @@ def test_a_loop_that_is_closed_while_tasks_wait(
     run(take(), loop_kind)
 
 
-def test_a_loop_that_is_closed_between_a_holder_and_a_waiter_of_another_one(
+def test_waiter_queued_behind_a_closed_loops_waiter_gets_the_lock(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
     """A waiter in a running loop gets the lock, although the waiter before it has ended with its loop."""
-    holder = lock_at(urls, engine_kind, thread_local=False)
+    holder = make_lock(urls, engine_kind, thread_local=False)
     assert run(holder.acquire(), loop_kind)
 
     async def state() -> None:
-        await started(lock_at(urls, engine_kind).acquire(), 1)
+        await start_task(make_lock(urls, engine_kind).acquire(), 1)
         await soon(lambda: len(holder._wait_queue.waiters) == 1)
 
     async def take() -> None:
-        async with lock_at(urls, engine_kind):
+        async with make_lock(urls, engine_kind):
             pass
 
-    in_line = threading.Event()
+    may_enqueue = threading.Event()
 
     async def after() -> None:
-        await soon(in_line.is_set)
+        await soon(may_enqueue.is_set)
         await take()
 
-    waits = InBackground(lambda: run(after(), loop_kind))
+    second_waiter = InBackground(lambda: run(after(), loop_kind))
 
-    def others(loop: AbstractEventLoop) -> None:
-        in_line.set()
+    def enqueue_second_waiter(loop: AbstractEventLoop) -> None:
+        may_enqueue.set()
         eventually(lambda: len(holder._wait_queue.waiters) == 2)
 
-    closed_in(state, loop_kind, others)
+    run_and_close_loop(state, loop_kind, enqueue_second_waiter)
     eventually(lambda: len(holder._wait_queue.waiters) == 1)
     run(holder.release(), loop_kind)
-    waits.result()
-    no_key_is_left(urls)
+    second_waiter.result()
+    assert_no_keys_left(urls)
 
 
 @pytest.mark.parametrize("form", ["lock", "transaction"])
 @pytest.mark.slow
-def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls, form) -> None:
-    lock = lock_at(urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=2, renew=True)
+def test_lock_held_in_a_closed_loop_is_released_or_expires(engine_kind, loop_kind, urls, form) -> None:
+    lock = make_lock(
+        urls if form == "lock" else urls[:1], engine_kind, uuid.uuid4().hex, timeout=2, renew=True
+    )
     is_held = []
 
     async def state() -> None:
@@ -193,10 +195,10 @@ def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls
                 is_held.append(lock.held)
                 await asyncio.sleep(60)
 
-        await started(hold(), 1)
+        await start_task(hold(), 1)
         await soon(lambda: is_held == [True])
 
-    closed_in(state, loop_kind)
+    run_and_close_loop(state, loop_kind)
     eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
 
 
@@ -204,7 +206,7 @@ def test_a_loop_that_is_closed_while_a_lock_is_held(engine_kind, loop_kind, urls
 def test_a_block_in_a_generator_outlives_the_task_that_began_it(
     engine_kind, loop_kind, urls, thread_local
 ) -> None:
-    lock = lock_at(urls, engine_kind, uuid.uuid4().hex, None, thread_local=thread_local)
+    lock = make_lock(urls, engine_kind, uuid.uuid4().hex, None, thread_local=thread_local)
 
     async def rows():
         async with lock:
@@ -219,13 +221,13 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(
         await anext(generator, None)
 
     run(main(), loop_kind)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
 # ---- programs ----
 
 
-ENDS = {
+EXIT_MODES = {
     # exit code, end of the error output, and whether the program had time to release the lock
     "normally": (0, "", True),
     "after close": (0, "", True),
@@ -242,14 +244,14 @@ ENDS = {
 }
 
 
-@pytest.mark.parametrize("how", ENDS)
+@pytest.mark.parametrize("how", EXIT_MODES)
 def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
     engine_kind: str, loop_kind: str, valkeys: LocalNodes, how: str
 ) -> None:
     if loop_kind == "uvloop" and how == "by SIGINT in run_forever":
         pytest.skip("uvloop may warn of its own open handle after a SIGINT in run_forever")
     urls = [node.url for node in valkeys]
-    code, last, freed = ENDS[how]
+    code, last, freed = EXIT_MODES[how]
     environment = {"PYTHONASYNCIODEBUG": random.choice(("", "1"))}
     flags = ("-W", "error", "-X", "dev") if random.random() < 0.5 else ("-W", "error")
     with program(
@@ -261,22 +263,24 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
             process.send_signal(signal.SIGINT)
         output, errors = process.communicate(timeout=20 * SLACK)
         took = time.monotonic() - started
-    told = f"{errors}\n{environment} {flags}"
+    details = f"{errors}\n{environment} {flags}"
     assert output == ""
-    assert process.returncode == code, told
-    assert errors.endswith(last), told
-    assert errors.count("Traceback") <= (0 if not last else 2 if "SIGINT" in how else 1), told
+    assert process.returncode == code, details
+    assert errors.endswith(last), details
+    assert errors.count("Traceback") <= (0 if not last else 2 if "SIGINT" in how else 1), details
     assert "redbolt" not in errors.replace(os.getcwd(), "").replace("tests/support/programs", "") or last, (
-        told
+        details
     )
     if not last:
-        assert errors == "", told
+        assert errors == "", details
     assert took < 2 * SLACK
     if freed:
-        no_key_is_left(urls)
+        assert_no_keys_left(urls)
 
 
-def test_a_fork_in_a_running_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_child_forked_in_a_running_loop_inherits_no_lease_and_can_lock(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
     with program("loops", "fork", urls=urls, engine_kind=engine_kind, loop_kind=loop_kind) as process:
         result = json.loads(finish(process))
     assert result["child"] == {

@@ -1,4 +1,4 @@
-"""Several event loops, in turn or in several threads, log no warning and leave nothing behind."""
+"""Several event loops, sequential or in parallel threads, log no warning and leak nothing."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._engine import event_loop
-from tests.asyncio.loops.helpers import connections, keys, lock_at, no_key_is_left, run
+from tests.asyncio.loops.helpers import assert_no_keys_left, connections, keys, make_lock, run
 from tests.support.clients import client_list, eventually, fd_count, thread_count
 from tests.support.event_loops import soon
 from tests.support.requests import InBackground
 from tests.support.waiting import settled
 
 
-def memory() -> int:
+def resident_bytes() -> int:
     """The resident memory of this process in bytes; 0 where there is no /proc."""
     try:
         return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
@@ -34,8 +34,10 @@ def memory() -> int:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, engine_kind, timeout=0.5)
+def test_lock_left_held_by_a_previous_loop_is_acquired_after_it_expires(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    lock = make_lock(urls, engine_kind, timeout=0.5)
 
     async def take() -> None:
         assert lock.lease is None  # another task held it
@@ -43,15 +45,15 @@ def test_a_lock_that_a_task_of_the_last_loop_held(engine_kind: str, loop_kind: s
 
     for _ in range(3):
         run(take(), loop_kind)
-    # A holder that never releases leaves its place in the queue, which expires later.
+    # A holder that never releases leaves a queue entry behind, which expires later.
     eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "it ends with its lease")
 
 
 @pytest.mark.slow
-def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
+def test_renewal_stops_with_a_warning_when_the_holders_loop_ends(
     engine_kind: str, loop_kind: str, urls: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    lock = lock_at(urls, engine_kind, timeout=1.5, renew=True)
+    lock = make_lock(urls, engine_kind, timeout=1.5, renew=True)
 
     async def take() -> None:
         assert await lock.acquire()
@@ -66,17 +68,21 @@ def test_a_renewed_lock_is_renewed_no_more_when_its_loop_is_gone(
     caplog.clear()
 
 
-def test_shared_leases_live_on_in_the_next_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
-    lock = lock_at(urls, engine_kind, thread_local=False)
+def test_lease_with_thread_local_false_stays_usable_in_later_loops(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    lock = make_lock(urls, engine_kind, thread_local=False)
     assert run(lock.acquire(), loop_kind) is True
     assert lock.held
     assert run(lock.extend(20), loop_kind) is True
     run(lock.release(), loop_kind)
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
-def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
-    """Also if neither `redbolt.close` nor `redbolt.asyncio.close` is called."""
+def test_connections_are_closed_when_their_loop_ends(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
+    """Neither `redbolt.close` nor `redbolt.asyncio.close` has to be called."""
     opened = set()
 
     def last_commands():
@@ -86,7 +92,7 @@ def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: 
         return {client for client, command in last_commands().items() if command == "set"} - opened
 
     async def use(name: str) -> None:
-        async with lock_at(urls, engine_kind, name):
+        async with make_lock(urls, engine_kind, name):
             found = acquirers()
             assert len(found) > len(urls) // 2
             opened.update(found)
@@ -103,14 +109,14 @@ def test_connections_go_with_their_loop(engine_kind: str, loop_kind: str, urls: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("debug", [False, True])
-def test_many_loops_one_after_another_leave_nothing(
+def test_many_sequential_loops_leak_no_descriptors_threads_or_memory(
     engine_kind: str, loop_kind: str, urls: list[str], debug: bool
 ) -> None:
-    lock = lock_at(urls, engine_kind)
+    lock = make_lock(urls, engine_kind)
 
     async def use() -> None:
         async with lock:
-            waiting = asyncio.create_task(lock_at(urls, engine_kind).acquire())
+            waiting = asyncio.create_task(make_lock(urls, engine_kind).acquire())
             while not lock._wait_queue.waiters:
                 await asyncio.sleep(0)
             waiting.cancel()
@@ -121,7 +127,7 @@ def test_many_loops_one_after_another_leave_nothing(
             assert len(event_loop._loops) <= 2
         gc.collect()
         eventually(lambda: fd_count() <= before[0] + 2 * len(urls) + 8, what="connections are retired")
-        return fd_count(), thread_count(), len(gc.get_objects()), memory()
+        return fd_count(), thread_count(), len(gc.get_objects()), resident_bytes()
 
     before = fd_count(), thread_count()
     first = rounds(30)
@@ -129,7 +135,7 @@ def test_many_loops_one_after_another_leave_nothing(
     assert last[1] <= max(first[1], before[1] + 1)
     assert last[2] - first[2] < 150, "there are more and more objects"
     assert last[3] - first[3] < 2 << 20, "it needs more and more memory"
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
 
 
 def test_loop_connections_do_not_keep_context_values_alive(
@@ -145,18 +151,18 @@ def test_loop_connections_do_not_keep_context_values_alive(
     async def first(waits: bool) -> weakref.ref[Value]:
         value = Value()
         variable.set(value)
-        lock = lock_at(urls, engine_kind)
+        lock = make_lock(urls, engine_kind)
         async with lock:
             if waits:
-                await lock_at(urls, engine_kind).acquire(blocking_timeout=0.05)
+                await make_lock(urls, engine_kind).acquire(blocking_timeout=0.05)
         return weakref.ref(value)
 
     async def use() -> None:
-        known = [await asyncio.create_task(first(waits)) for waits in (False, True)]
+        references = [await asyncio.create_task(first(waits)) for waits in (False, True)]
         await asyncio.sleep(0.01)
         gc.collect()
-        assert [ref() for ref in known] == [None, None]
-        async with lock_at(urls, engine_kind):  # the connections still exist
+        assert [ref() for ref in references] == [None, None]
+        async with make_lock(urls, engine_kind):  # the connections still exist
             pass
 
     run(use(), loop_kind, debug=False)  # in debug mode, handles keep the stack of their creation
@@ -165,14 +171,16 @@ def test_loop_connections_do_not_keep_context_values_alive(
 # ---- several loops at a time ----
 
 
-def test_loops_in_several_threads(engine_kind: str, loop_kind: str, urls: list[str]) -> None:
+def test_lock_is_exclusive_across_loops_in_several_threads(
+    engine_kind: str, loop_kind: str, urls: list[str]
+) -> None:
     shared = [0]
     inside: list[int] = []
 
     async def work(number: int) -> None:
-        lock, own = lock_at(urls, engine_kind), lock_at(urls, engine_kind, f"own {number}")
+        lock, own = make_lock(urls, engine_kind), make_lock(urls, engine_kind, f"own {number}")
 
-        async def one() -> None:
+        async def increment() -> None:
             async with lock:
                 inside.append(number)
                 assert len(inside) == 1
@@ -181,15 +189,15 @@ def test_loops_in_several_threads(engine_kind: str, loop_kind: str, urls: list[s
                 shared[0] = before + 1
                 inside.pop()
 
-        async def other() -> None:
+        async def use_own_lock() -> None:
             async with own:
                 await asyncio.sleep(0)
 
         for _ in range(5):
-            await asyncio.gather(*[one() for _ in range(3)], *[other() for _ in range(3)])
+            await asyncio.gather(*[increment() for _ in range(3)], *[use_own_lock() for _ in range(3)])
 
     threads = [InBackground(lambda number=number: run(work(number), loop_kind)) for number in range(4)]  # type: ignore[misc]
     for thread in threads:
         thread.result(30)
     assert shared == [60]
-    no_key_is_left(urls)
+    assert_no_keys_left(urls)
