@@ -1,4 +1,4 @@
-"""`redbolt who` shows the runs of a job, and `redbolt reset` forgets them."""
+"""`redbolt who` shows the runs of a job, and `redbolt reset` deletes their record."""
 
 import json
 import time
@@ -25,7 +25,7 @@ def test_an_idle_job_is_shown_and_reset(node):
     assert job()
 
 
-def test_the_key_of_the_last_run_is_optional(node):
+def test_job_works_without_permission_for_the_last_run_key(node):
     keys = "~report", "~other", "~redbolt_once:{report}"
     raw(node, "ACL", "SETUSER", "jobs", "on", ">secret", "+@all", *keys)
     url = node.url.replace("//", "//jobs:secret@")

@@ -21,7 +21,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.processes import is_running
 from tests.support.time_checks import check_of_time
 
-LIMIT = 20 * SLACK
+TIMEOUT = 20 * SLACK
 
 
 @pytest.fixture
@@ -32,12 +32,12 @@ def node(valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> LocalNode:
 
 def redbolt_run(*arguments: str, **options: Any) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "redbolt", "run", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT, **options)
+    return subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, **options)
 
 
 @contextmanager
-def started(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
-    """A run whose command has printed a line."""
+def start_run(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    """Start `redbolt run`, and yield the process once its command has printed "begun"."""
     command = [sys.executable, "-m", "redbolt", "run", *arguments]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **options
@@ -54,9 +54,9 @@ def started(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
 @pytest.mark.slow
 def test_the_command_runs_with_the_lock(node: LocalNode) -> None:
     script = "cat; echo $REDBOLT_LOCK $REDBOLT_FENCE >&2; exit 7"
-    done = redbolt_run("backup", "--", "sh", "-c", script, input="through")
-    assert (done.returncode, done.stdout) == (7, "through")
-    name, fence = done.stderr.split()
+    result = redbolt_run("backup", "--", "sh", "-c", script, input="through")
+    assert (result.returncode, result.stdout) == (7, "through")
+    name, fence = result.stderr.split()
     assert name == "backup"
     assert int(fence) > 10**12
     assert raw(node, "EXISTS", "backup") == 0
@@ -66,29 +66,29 @@ def test_the_command_runs_with_the_lock(node: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_options_of_the_command_are_its_own(node: LocalNode) -> None:
-    """They were taken for those of `redbolt run`, also `tail -n 3`, which gave it another server."""
-    told = "--ttl soon --no-such -n -- x"
+def test_options_after_the_command_are_passed_to_the_command(node: LocalNode) -> None:
+    """For example, `redbolt run` must not parse the `-n` of `tail -n 3` as its own server option."""
+    command_options = "--ttl soon --no-such -n -- x"
     for before in ([], ["--"], ["--ttl", "5s"], ["--no-wait", "--ttl=5s", "--"]):
-        done = redbolt_run("job", *before, "echo", *told.split())
-        assert (done.returncode, done.stdout) == (0, f"{told}\n"), done.stderr
+        result = redbolt_run("job", *before, "echo", *command_options.split())
+        assert (result.returncode, result.stdout) == (0, f"{command_options}\n"), result.stderr
 
 
 @pytest.mark.slow
-def test_a_taken_lock(node: LocalNode) -> None:
+def test_run_exits_with_75_and_names_the_holder_if_the_lock_is_held(node: LocalNode) -> None:
     with redbolt.Lock(node.url, "backup", 60):
         for options in (["--no-wait"], ["--wait", "50ms"], ["--wait", "0"]):
-            done = redbolt_run("backup", *options, "--", "echo", "no")
-            assert (done.returncode, done.stdout) == (75, "")
-            assert f"'backup' is taken: process {os.getpid()} on " in done.stderr
-            assert "looked on 127.0.0.1" in done.stderr
+            result = redbolt_run("backup", *options, "--", "echo", "no")
+            assert (result.returncode, result.stdout) == (75, "")
+            assert f"'backup' is taken: process {os.getpid()} on " in result.stderr
+            assert "looked on 127.0.0.1" in result.stderr
 
 
 @pytest.mark.slow
-def test_once_in_a_period(node: LocalNode) -> None:
+def test_every_option_allows_one_successful_run_per_period(node: LocalNode) -> None:
     for expected in ("made\n", "", ""):
-        done = redbolt_run("report", "--every", "24h", "--", "echo", "made")
-        assert (done.returncode, done.stdout) == (0, expected)
+        result = redbolt_run("report", "--every", "24h", "--", "echo", "made")
+        assert (result.returncode, result.stdout) == (0, expected)
     assert redbolt_run("other", "--every", "24h", "--", "false").returncode == 1
     assert redbolt_run("other", "--every", "24h", "--", "echo", "again").stdout == "again\n"
 
@@ -96,31 +96,31 @@ def test_once_in_a_period(node: LocalNode) -> None:
 @pytest.mark.slow
 def test_a_job_inside_a_lock_does_not_get_its_fence(node: LocalNode) -> None:
     inner = [sys.executable, "-m", "redbolt", "run", "report", "--every", "24h", "--"]
-    done = redbolt_run("backup", "--", *inner, "sh", "-c", "echo $REDBOLT_LOCK $REDBOLT_FENCE")
-    assert done.stdout == "report\n"
+    result = redbolt_run("backup", "--", *inner, "sh", "-c", "echo $REDBOLT_LOCK $REDBOLT_FENCE")
+    assert result.stdout == "report\n"
 
 
 @pytest.mark.slow
-def test_signals_and_their_exit_codes(node: LocalNode) -> None:
-    with started(
+def test_run_forwards_signals_and_returns_the_commands_exit_code(node: LocalNode) -> None:
+    with start_run(
         "job", "--", "sh", "-c", "sleep 60 & trap 'kill $!; echo caught; exit 3' TERM; echo begun; wait"
     ) as run:
         run.terminate()
-        assert run.wait(LIMIT) == 3
+        assert run.wait(TIMEOUT) == 3
         assert run.stdout.read() == "caught\n"  # type: ignore[union-attr]
-    with started("job", "--", "sh", "-c", "echo begun; exec sleep 60") as run:
+    with start_run("job", "--", "sh", "-c", "echo begun; exec sleep 60") as run:
         run.send_signal(signal.SIGUSR1)
-        assert run.wait(LIMIT) == 128 + signal.SIGUSR1
+        assert run.wait(TIMEOUT) == 128 + signal.SIGUSR1
     assert raw(node, "EXISTS", "job") == 0
 
 
 @pytest.mark.slow
 def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
-    """And whatever it has started, even if it does not care."""
+    """The command's children are killed too, even if they ignore SIGTERM."""
     script = f"trap '' TERM; sleep 60 & echo $! > {tmp_path}/pid; echo begun; wait; wait"
-    with started("job", "--ttl", "1s", "--", "sh", "-c", script) as run:
+    with start_run("job", "--ttl", "1s", "--", "sh", "-c", script) as run:
         raw(node, "SET", "job", "somebody else", "PX", 60_000)
-        assert run.wait(LIMIT) == 70
+        assert run.wait(TIMEOUT) == 70
         assert "is lost, and the command is ended" in run.stderr.read()  # type: ignore[union-attr]
     eventually(lambda: not is_running(int((tmp_path / "pid").read_text())))
     assert raw(node, "GET", "job") == b"somebody else"
@@ -128,16 +128,16 @@ def test_a_lost_lock_ends_the_command(node: LocalNode, tmp_path: Path) -> None:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_is_killed_before_lease_expiry_if_the_server_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNodes(1) as nodes:
         monkeypatch.setenv("REDBOLT_NODE", nodes[0].url)
         ttl = 2 * SLACK
-        with started(
+        with start_run(
             "job", "--ttl", f"{ttl}s", "--", "sh", "-c", "trap '' TERM; echo begun; sleep 60"
         ) as run:
             nodes[0].pause()
             began = time.monotonic()
-            assert run.wait(LIMIT) == 70
+            assert run.wait(TIMEOUT) == 70
             nodes[0].resume()
             with check_of_time():
                 assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
@@ -145,27 +145,27 @@ def test_servers_that_go_away_end_the_command_before_its_lease_does(monkeypatch:
 
 @pytest.mark.slow
 def test_the_end_of_max_hold_is_not_reported_as_a_loss(node: LocalNode) -> None:
-    done = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
-    assert done.returncode == 70
-    assert "--max-hold has elapsed" in done.stderr
-    assert "raise --max-hold" in done.stderr
-    assert "lost" not in done.stderr
+    result = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
+    assert result.returncode == 70
+    assert "--max-hold has elapsed" in result.stderr
+    assert "raise --max-hold" in result.stderr
+    assert "lost" not in result.stderr
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl", ["4s", "30s"])
 def test_max_hold_gives_the_command_its_full_time(node: LocalNode, ttl: str) -> None:
     began = time.monotonic()
-    done = redbolt_run("job", "--ttl", ttl, "--max-hold", "4s", "--", "sleep", "60")
+    result = redbolt_run("job", "--ttl", ttl, "--max-hold", "4s", "--", "sleep", "60")
     assert time.monotonic() - began >= 4
-    assert (done.returncode, raw(node, "EXISTS", "job")) == (70, 0)
+    assert (result.returncode, raw(node, "EXISTS", "job")) == (70, 0)
 
 
 @pytest.mark.slow
-def test_a_cron_schedule(node: LocalNode) -> None:
+def test_cron_option_runs_once_per_scheduled_time(node: LocalNode) -> None:
     for output in ("made\n", ""):
-        done = redbolt_run("report", "--cron", "@yearly", "--tz", "Asia/Shanghai", "echo", "made")
-        assert (done.returncode, done.stdout) == (0, output)
+        result = redbolt_run("report", "--cron", "@yearly", "--tz", "Asia/Shanghai", "echo", "made")
+        assert (result.returncode, result.stdout) == (0, output)
     due_ms = int(raw(node, "GET", "redbolt_once:{report}").split()[1])
     assert time.gmtime(due_ms // 1000)[1:4] == (12, 31, 16)
     far = redbolt_run("other", "--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", "true")
@@ -173,8 +173,8 @@ def test_a_cron_schedule(node: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_path: Path) -> None:
-    """It ran on without its lock until somebody read why it had to end."""
+def test_lost_lock_kills_the_command_even_if_stderr_is_full(node: LocalNode, tmp_path: Path) -> None:
+    """A blocked write of the error message must not let the command run on without its lock."""
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     with suppress(BlockingIOError):
@@ -190,35 +190,35 @@ def test_a_command_ends_although_nobody_reads_the_messages(node: LocalNode, tmp_
         assert run.stdout is not None
         assert run.stdout.readline() == "begun\n"
         raw(node, "SET", "job", "somebody else", "PX", 60_000)
-        assert run.wait(LIMIT) == 70
+        assert run.wait(TIMEOUT) == 70
         os.close(reader)
     assert not is_running(int((tmp_path / "pid").read_text()))
 
 
 @pytest.mark.slow
-def test_a_server_that_is_gone_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The lock was valid to the end, but the exit code told that it was lost."""
+def test_run_keeps_the_exit_code_if_the_server_is_down_at_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The lease is valid until the command ends, so the exit code must not report a lost lock."""
     with LocalNodes(1) as nodes:
         monkeypatch.setenv("REDBOLT_NODE", nodes[0].url)
-        with started("job", "--", "sh", "-c", "echo begun; read x; exit 3", stdin=subprocess.PIPE) as run:
+        with start_run("job", "--", "sh", "-c", "echo begun; read x; exit 3", stdin=subprocess.PIPE) as run:
             nodes[0].kill()
-            assert run.communicate("go on\n", LIMIT)[1].startswith("redbolt: ")
+            assert run.communicate("go on\n", TIMEOUT)[1].startswith("redbolt: ")
             assert run.returncode == 3
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_ignored_signals_stay_ignored(node: LocalNode) -> None:
-    """`nohup redbolt run` did not keep its command alive. Without SIGCHLD, each exit code was 0."""
+    """`nohup redbolt run` keeps its command alive, and an ignored SIGCHLD does not hide the exit code."""
 
     def ignore() -> None:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 
     script = "echo begun; read x; echo $x; exit 3"
-    with started("job", "--", "sh", "-c", script, stdin=subprocess.PIPE, preexec_fn=ignore) as run:
+    with start_run("job", "--", "sh", "-c", script, stdin=subprocess.PIPE, preexec_fn=ignore) as run:
         run.send_signal(signal.SIGHUP)
-        assert run.communicate("alive\n", LIMIT)[0] == "alive\n"
+        assert run.communicate("alive\n", TIMEOUT)[0] == "alive\n"
         assert run.returncode == 3
 
 
@@ -243,8 +243,8 @@ sys.exit(run(backend_of(sys.argv[1]), lock, ["true"], ttl=30, max_hold=60, skipp
 
 
 @pytest.mark.slow
-def test_the_command_gets_all_open_files(node: LocalNode) -> None:
-    """`redbolt run job -- diff <(one) <(other)` found neither."""
+def test_command_inherits_open_file_descriptors(node: LocalNode) -> None:
+    """Process substitution needs this, as in `redbolt run job -- diff <(one) <(other)`."""
     reader, writer = os.pipe()
     with open(writer, "w") as file:
         file.write("text")
@@ -253,48 +253,48 @@ def test_the_command_gets_all_open_files(node: LocalNode) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_run_takes_its_command_along(node: LocalNode, tmp_path: Path) -> None:
-    with started("job", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; echo begun; sleep 60") as run:
+def test_killing_run_also_kills_the_command(node: LocalNode, tmp_path: Path) -> None:
+    with start_run("job", "--", "sh", "-c", f"echo $$ > {tmp_path}/pid; echo begun; sleep 60") as run:
         run.kill()
-        run.wait(LIMIT)
+        run.wait(TIMEOUT)
         eventually(lambda: not is_running(int((tmp_path / "pid").read_text())))
 
 
 @pytest.mark.slow
-def test_commands_that_do_not_start(node: LocalNode, tmp_path: Path) -> None:
+def test_run_exits_with_126_or_127_if_the_command_cannot_start(node: LocalNode, tmp_path: Path) -> None:
     (tmp_path / "text").write_text("no program")
     assert redbolt_run("job", "--", "no-such-command").returncode == 127
-    done = redbolt_run("job", "--", str(tmp_path / "text"))
-    assert done.returncode == 126
-    assert "cannot be executed" in done.stderr
+    result = redbolt_run("job", "--", str(tmp_path / "text"))
+    assert result.returncode == 126
+    assert "cannot be executed" in result.stderr
     (tmp_path / "text").chmod(0o755)
-    done = redbolt_run("job", "--", str(tmp_path / "text"))
-    assert done.returncode == 126
-    assert "has to begin with a line such as #!/bin/sh" in done.stderr
+    result = redbolt_run("job", "--", str(tmp_path / "text"))
+    assert result.returncode == 126
+    assert "has to begin with a line such as #!/bin/sh" in result.stderr
     assert redbolt_run("job", "--", str(tmp_path / "text" / "below")).returncode == 126
     assert raw(node, "EXISTS", "job") == 0
 
 
 @pytest.mark.slow
-def test_servers_that_do_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_exits_with_69_if_the_server_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalNodes(1) as nodes:
         url = nodes[0].url
-    done = redbolt_run("job", "--node", url, "--no-wait", "--", "true")
-    assert done.returncode == 69
-    assert "refused" in done.stderr
+    result = redbolt_run("job", "--node", url, "--no-wait", "--", "true")
+    assert result.returncode == 69
+    assert "refused" in result.stderr
 
 
 @pytest.mark.slow
-def test_on_a_quorum(valkeys: LocalNodes) -> None:
+def test_run_on_several_servers_passes_a_fence_to_the_command(valkeys: LocalNodes) -> None:
     nodes = [part for node in valkeys for part in ("--node", node.url)]
-    done = redbolt_run("job", *nodes, "--", "sh", "-c", "echo $REDBOLT_FENCE")
-    assert done.returncode == 0, done.stderr
-    assert int(done.stdout) > 0
+    result = redbolt_run("job", *nodes, "--", "sh", "-c", "echo $REDBOLT_FENCE")
+    assert result.returncode == 0, result.stderr
+    assert int(result.stdout) > 0
 
 
 @pytest.mark.slow
-def test_what_cannot_work(node: LocalNode) -> None:
-    for arguments, told in {
+def test_invalid_arguments_are_usage_errors(node: LocalNode) -> None:
+    for arguments, message in {
         ("job",): "Missing argument 'COMMAND...'",
         ("job", "--ttl", "soon", "--", "true"): "it must be a duration such as '24h'",
         ("job", "--wait", "1s", "--no-wait", "--", "true"): "are mutually exclusive",
@@ -304,12 +304,12 @@ def test_what_cannot_work(node: LocalNode) -> None:
         ("", "--", "true"): "it must not be empty",
         ("job", "--node", "http://localhost", "--", "true"): "it has to begin with redis://",
     }.items():
-        done = redbolt_run(*arguments)
-        assert done.returncode == 2, arguments
-        assert told in done.stderr
+        result = redbolt_run(*arguments)
+        assert result.returncode == 2, arguments
+        assert message in result.stderr
 
 
-def test_in_a_terminal(node: LocalNode) -> None:
+def test_command_receives_terminal_input_and_ctrl_c(node: LocalNode) -> None:
     """The command reads from the terminal, and Ctrl-C reaches it."""
     pid, terminal = pty.fork()
     if pid == 0:
@@ -320,21 +320,21 @@ def test_in_a_terminal(node: LocalNode) -> None:
         os.execv(sys.executable, [sys.executable, "-m", "redbolt", "run", "job", "--", "sh", "-c", script])
     seen = b""
 
-    def until(text: bytes) -> None:
+    def read_until(text: bytes) -> None:
         nonlocal seen
-        deadline = time.monotonic() + LIMIT
+        deadline = time.monotonic() + TIMEOUT
         while text not in seen and time.monotonic() < deadline:
             try:
                 seen += os.read(terminal, 1024)
-            except OSError:  # the end
+            except OSError:  # the terminal was closed
                 break
         assert text in seen, seen
 
-    until(b"ready")
+    read_until(b"ready")
     os.write(terminal, b"a line\n")
-    until(b"got a line")
+    read_until(b"got a line")
     os.write(terminal, b"\x03")
-    until(b"interrupted")
+    read_until(b"interrupted")
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 4
     os.close(terminal)
     eventually(lambda: raw(node, "EXISTS", "job") == 0)
@@ -343,10 +343,10 @@ def test_in_a_terminal(node: LocalNode) -> None:
 @pytest.mark.slow
 def test_a_restarted_job_waits_for_the_lease_of_the_killed_run(node: LocalNode) -> None:
     job = "backup", "--every", "24h", "--ttl", "3s"
-    with started(*job, "--", "sh", "-c", "echo begun; exec sleep 60") as killed:
+    with start_run(*job, "--", "sh", "-c", "echo begun; exec sleep 60") as killed:
         killed.kill()
         killed.wait()
 
     for output in ("ran\n", ""):  # the second call finds the job done, and has nothing to wait for
-        done = redbolt_run(*job, "--wait", "1h", "--", "echo", "ran")
-        assert (done.returncode, done.stdout) == (0, output)
+        result = redbolt_run(*job, "--wait", "1h", "--", "echo", "ran")
+        assert (result.returncode, result.stdout) == (0, output)

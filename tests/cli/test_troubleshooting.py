@@ -1,4 +1,4 @@
-"""The steps of docs/troubleshooting.md: cause the symptom, run the page's command, and find its words."""
+"""The steps of docs/troubleshooting.md: cause the symptom, run the documented command, check the output."""
 
 import json
 import os
@@ -28,16 +28,18 @@ PAGE = (Path(__file__).parents[2] / "docs" / "troubleshooting.md").read_text(enc
 ARTICLES = [f"article number {number}" for number in range(20)]
 
 
-def on_page(words):
-    assert f"`{words}`" in PAGE
-    return words
+def documented(text):
+    assert f"`{text}`" in PAGE
+    return text
 
 
-def step(url, command, *more):
-    """The output of a command of the page."""
-    on_page(f"redbolt {command}")
-    words = shlex.split(command.replace("NAME", "name").replace("PART", "nam").replace("ARTICLE", "chair"))
-    return invoke(url, *words, *more).output
+def run_step(url, command, *more):
+    """Run a command that the page must contain, and return its output."""
+    documented(f"redbolt {command}")
+    arguments = shlex.split(
+        command.replace("NAME", "name").replace("PART", "nam").replace("ARTICLE", "chair")
+    )
+    return invoke(url, *arguments, *more).output
 
 
 def new_lock(url, name="name", timeout=40, **options):
@@ -50,30 +52,32 @@ def run_job(url, work=lambda: None):
 
 @pytest.fixture(autouse=True)
 def on_terminal(monkeypatch):
-    """The page's reader types the commands. ``test_where.py`` tries a real terminal, and none."""
+    """Simulate the terminal of the page's reader. ``test_server_hint.py`` tests with and without a
+    real one.
+    """
     monkeypatch.setattr("redbolt._cli.output._is_on_terminal", lambda: True)
 
 
 @pytest.fixture
 def watch(monkeypatch):
-    """The lines of ``watch``, with an action in the place of each of its pauses."""
+    """Return a function that runs ``watch``, with an action instead of each sleep, and returns its lines."""
 
     def lines(url, *actions):
         left = list(actions)
 
-        def pause(seconds):
+        def fake_sleep(seconds):
             if not left:
                 raise KeyboardInterrupt
             left.pop(0)()
 
-        monkeypatch.setattr(commands, "time", SimpleNamespace(sleep=pause, strftime=time.strftime))
-        return step(url, "watch NAME").splitlines()
+        monkeypatch.setattr(commands, "time", SimpleNamespace(sleep=fake_sleep, strftime=time.strftime))
+        return run_step(url, "watch NAME").splitlines()
 
     return lines
 
 
 @pytest.fixture
-def own_server():
+def private_server():
     with LocalNodes() as nodes:
         yield nodes[0]
         redbolt.close()
@@ -82,41 +86,43 @@ def own_server():
 # ---- A lock stays taken ----
 
 
-def test_a_live_holder_is_named_and_renewed(valkey, watch):
+def test_who_names_a_live_holder_and_watch_shows_its_renewal(valkey, watch):
     with new_lock(valkey.url) as lock:
         assert re.search(
-            rf"process {os.getpid()} on .*test_troubleshooting.py:", step(valkey.url, "who NAME")
+            rf"process {os.getpid()} on .*test_troubleshooting.py:", run_step(valkey.url, "who NAME")
         )
         raw(valkey, "PEXPIRE", "name", 20_000)  # half of the lease has passed
         lines = watch(valkey.url, lock.reacquire, lambda: None)
-    assert [line.endswith(on_page("renewed")) for line in lines] == [False, True]
+    assert [line.endswith(documented("renewed")) for line in lines] == [False, True]
 
 
 def test_a_dead_holder_is_not_renewed_and_can_be_unlocked(valkey, watch):
     with new_lock(valkey.url) as lock:
         token = lock.lease.token
-    raw(valkey, "SET", "name", token, "EX", 40)  # what a killed process leaves
+    raw(valkey, "SET", "name", token, "EX", 40)  # a killed process leaves this key behind
     [line] = watch(valkey.url, lambda: None)
     assert line.endswith("s left")
     with pytest.raises(redbolt.LockTimeout), new_lock(valkey.url, blocking=False):
         pass
-    assert step(valkey.url, "unlock NAME", "--yes").endswith(": released\n")
+    assert run_step(valkey.url, "unlock NAME", "--yes").endswith(": released\n")
     assert not lock.locked()
 
 
-def test_data_is_a_guess(valkey):
+def test_who_labels_a_data_key_as_a_guess(valkey):
     raw(valkey, "SET", "name", "data")
-    assert on_page("a guess") in step(valkey.url, "who NAME")
+    assert documented("a guess") in run_step(valkey.url, "who NAME")
 
 
-def test_a_stream_that_rests_is_named_as_the_holder(valkey):
+def test_who_names_a_suspended_generator_as_the_holder(valkey):
     def stream():
         with new_lock(valkey.url):
             yield
 
     with closing(stream()) as body:
         next(body)
-        assert f"test_troubleshooting.py:{stream.__code__.co_firstlineno + 1}" in step(valkey.url, "who NAME")
+        assert f"test_troubleshooting.py:{stream.__code__.co_firstlineno + 1}" in run_step(
+            valkey.url, "who NAME"
+        )
 
 
 @pytest.mark.optional
@@ -124,7 +130,7 @@ def test_a_lock_that_an_open_transaction_has_verified_looks_free(postgresql):  #
     with closing(postgresql.connect()) as connection:
         with redbolt.sql.Lock(postgresql.url, "name") as lock:
             lock.verify(connection)
-        assert re.search(r": free\n.*default schema", step(postgresql.url, "who NAME"))
+        assert re.search(r": free\n.*default schema", run_step(postgresql.url, "who NAME"))
         assert not redbolt.sql.Lock(postgresql.url, "name").acquire(blocking=False)
 
 
@@ -133,7 +139,9 @@ def test_unlock_does_not_claim_to_free_a_permit(valkey):
         done = invoke(valkey.url, "unlock", "name", "--yes", "--force")
         assert (done.exit_code, raw(valkey, "GET", "name")) == (1, b"0")
         assert "nothing was freed: it is a semaphore" in done.stdout
-    assert "deleted the key, which held the number 1" in step(valkey.url, "unlock NAME", "--yes", "--force")
+    assert "deleted the key, which held the number 1" in run_step(
+        valkey.url, "unlock NAME", "--yes", "--force"
+    )
 
 
 def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
@@ -151,74 +159,76 @@ def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
         assert raw(valkey, "GET", "name") == b"2"
 
 
-def test_unlock_keeps_a_semaphore_whose_permits_it_may_not_examine(own_server):
-    raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-zcount")
-    url = own_server.url.replace("//", "//clerk:secret@")
-    with redbolt.Semaphore(own_server.url, "name", permits=1, node_timeout=PATIENT):
-        assert "nothing was freed" in step(url, "unlock NAME", "--yes", "--force")
+def test_unlock_keeps_a_semaphore_whose_permits_it_may_not_examine(private_server):
+    raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-zcount")
+    url = private_server.url.replace("//", "//clerk:secret@")
+    with redbolt.Semaphore(private_server.url, "name", permits=1, node_timeout=PATIENT):
+        assert "nothing was freed" in run_step(url, "unlock NAME", "--yes", "--force")
 
 
 # ---- Two holders ran at once ----
 
 
-def test_ls_shows_two_names(valkey):
+def test_ls_shows_a_name_with_and_without_a_prefix(valkey):
     with new_lock(valkey.url), new_lock(valkey.url, prefix="shop:"):
-        lines = step(valkey.url, "ls '*PART*'").splitlines()
+        lines = run_step(valkey.url, "ls '*PART*'").splitlines()
     assert {line.split()[0] for line in lines} == {"'name'", "'shop:name'"}
 
 
 @pytest.mark.parametrize("was_paused", [False, True])
-def test_the_log_has_a_loss_that_was_caught(valkey, clock, caplog, was_paused):
+def test_lost_lock_is_logged_even_if_the_error_is_caught(valkey, clock, caplog, was_paused):
     with suppress(redbolt.LockLost), new_lock(valkey.url, renew=was_paused):
         clock(50)
-    assert on_page("LockLost") in caplog.text
-    assert (on_page("with a timeout of") in caplog.text) != was_paused
+    assert documented("LockLost") in caplog.text
+    assert (documented("with a timeout of") in caplog.text) != was_paused
 
 
 @pytest.mark.optional
-def test_the_log_has_a_loss_on_a_database(postgresql, caplog):  # noqa: F811
+def test_lost_sql_lock_is_logged_once(postgresql, caplog):  # noqa: F811
     with suppress(redbolt.LockLost), redbolt.sql.Lock(postgresql.url, "name"):
-        step(postgresql.url, "unlock NAME", "--yes")
+        run_step(postgresql.url, "unlock NAME", "--yes")
     assert caplog.text.count("LockLost: lock 'name'") == 1
 
 
-def test_doctor_shows_the_crash_that_has_taken_jobs_and_goods(own_server):
-    url = own_server.url
+def test_doctor_reveals_a_restart_that_lost_job_and_stock_data(private_server):
+    url = private_server.url
     run_job(url)
     redbolt.Stock(url).add({"chair": 3})
     crashed_at = time.monotonic()
-    own_server.kill()
-    own_server.start()
+    private_server.kill()
+    private_server.start()
 
-    assert ": free\n" in step(url, "who NAME")
-    assert on_page("0 available, 0 reserved") in step(url, "stock show ARTICLE")
-    assert re.search(rf"{on_page('uptime')}: 0:.*\n  {on_page('persistence')}: none", step(url, "doctor"))
-    [node] = json.loads(step(url, "doctor", "--json"))["nodes"]
+    assert ": free\n" in run_step(url, "who NAME")
+    assert documented("0 available, 0 reserved") in run_step(url, "stock show ARTICLE")
+    assert re.search(
+        rf"{documented('uptime')}: 0:.*\n  {documented('persistence')}: none", run_step(url, "doctor")
+    )
+    [node] = json.loads(run_step(url, "doctor", "--json"))["nodes"]
     assert node["uptime_s"] <= time.monotonic() - crashed_at + 1
 
 
-def has_seen_hang_up(connection):
+def is_closed_by_peer(connection):
     try:
         return connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == b""
     except BlockingIOError:
         return False
 
 
-def test_the_log_has_a_loss_in_a_failover(own_server, valkey, proxy, clock, caplog):
+def test_lock_lost_in_a_failover_is_logged(private_server, valkey, proxy, clock, caplog):
     with suppress(redbolt.LockLost), new_lock(proxy.url):
-        proxy.redirect(own_server)  # the new primary has not got the lock
+        proxy.redirect(private_server)  # the new primary has not got the lock
         raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
-        eventually(lambda: all(map(has_seen_hang_up, our_sockets(proxy.port))), what="the hang-up arrives")
-        clock(0.01)  # an engine looks for a hang-up only on a connection that has been idle
-        assert "'name'" not in step(proxy.url, "ls '*PART*'")
-    assert on_page("LockLost") in caplog.text
+        eventually(lambda: all(map(is_closed_by_peer, our_sockets(proxy.port))), what="the hang-up arrives")
+        clock(0.01)  # the engine checks only idle connections for a disconnect
+        assert "'name'" not in run_step(proxy.url, "ls '*PART*'")
+    assert documented("LockLost") in caplog.text
 
 
 @contextmanager
 def lock_with_unnoticed_failover(engine_kind, proxy, old_primary, new_primary):
-    """Hold a lock that the new primary has not got. The hang-up arrives only after the release was sent."""
+    """Hold a lock that the new primary lacks. The disconnect arrives only after the release is sent."""
 
-    def pass_on_hang_up(sent):
+    def forward_disconnect(sent):
         eventually(lambda: proxy.bytes_up > sent, what="the release is sent")
         proxy.heal()
 
@@ -227,26 +237,26 @@ def lock_with_unnoticed_failover(engine_kind, proxy, old_primary, new_primary):
         proxy.hold("down")
         raw(old_primary, "CLIENT", "KILL", "TYPE", "normal")
         yield
-        passed_on = pool.submit(pass_on_hang_up, proxy.bytes_up)
-    passed_on.result()
+        forwarding = pool.submit(forward_disconnect, proxy.bytes_up)
+    forwarding.result()
 
 
 def test_a_release_retried_after_a_failover_reports_no_loss_if_the_key_is_free(
-    engine_kind, own_server, valkey, proxy, caplog
+    engine_kind, private_server, valkey, proxy, caplog
 ):
-    with lock_with_unnoticed_failover(engine_kind, proxy, valkey, own_server):
-        with new_lock(own_server.url, blocking=False):  # a second holder
+    with lock_with_unnoticed_failover(engine_kind, proxy, valkey, private_server):
+        with new_lock(private_server.url, blocking=False):  # a second holder
             pass
-    assert "cmdstat_exists" in raw(own_server, "INFO", "commandstats")  # the check that follows a retry
-    assert on_page("LockLost") not in caplog.text
+    assert "cmdstat_exists" in raw(private_server, "INFO", "commandstats")  # the check that follows a retry
+    assert documented("LockLost") not in caplog.text
 
 
 def test_a_release_retried_after_a_failover_is_unconfirmed_if_the_key_is_taken(
-    engine_kind, own_server, valkey, proxy
+    engine_kind, private_server, valkey, proxy
 ):
-    with new_lock(own_server.url) as second:
-        with pytest.raises(getattr(redbolt, on_page("ReleaseUnconfirmed")), match="lost earlier"):
-            with lock_with_unnoticed_failover(engine_kind, proxy, valkey, own_server):
+    with new_lock(private_server.url) as second:
+        with pytest.raises(getattr(redbolt, documented("ReleaseUnconfirmed")), match="lost earlier"):
+            with lock_with_unnoticed_failover(engine_kind, proxy, valkey, private_server):
                 pass
         assert second.owned()
 
@@ -258,20 +268,20 @@ def test_a_release_before_the_commit_leaves_no_loss_in_the_log(valkey, postgresq
             first.execute("CREATE TABLE uncommitted ()")
         with new_lock(valkey.url):
             assert second.execute("SELECT to_regclass('uncommitted')").fetchone() == (None,)
-    assert on_page("LockLost") not in caplog.text
+    assert documented("LockLost") not in caplog.text
 
 
-def test_doctor_tells_as_much_of_persistence_as_it_may_ask(own_server):
-    raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all")
-    url = own_server.url.replace("//", "//clerk:secret@")
-    for change, told in [
+def test_doctor_reports_persistence_as_far_as_permissions_allow(private_server):
+    raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all")
+    url = private_server.url.replace("//", "//clerk:secret@")
+    for change, expected in [
         (("CONFIG", "SET", "save", "3600 1"), ["snapshots"]),
         (("ACL", "SETUSER", "clerk", "-config"), ["no aof"]),
         (("CONFIG", "SET", "appendonly", "yes"), ["aof"]),
         (("ACL", "SETUSER", "clerk", "-info"), []),
     ]:
-        raw(own_server, *change)
-        assert re.findall("persistence: (.*);", step(url, "doctor")) == told
+        raw(private_server, *change)
+        assert re.findall("persistence: (.*);", run_step(url, "doctor")) == expected
 
 
 # ---- A job ran twice ----
@@ -279,18 +289,18 @@ def test_doctor_tells_as_much_of_persistence_as_it_may_ask(own_server):
 
 def test_a_job_has_a_last_run_in_each_database(valkey):
     for url in valkey.url, f"{valkey.url}/1":
-        assert "last run" not in step(url, "who NAME")
+        assert "last run" not in run_step(url, "who NAME")
         run_job(url)
-        assert on_page("last run") in step(url, "who NAME")
+        assert documented("last run") in run_step(url, "who NAME")
 
 
-def test_a_job_that_failed_is_free(valkey):
+def test_who_reports_a_failed_job_as_free(valkey):
     with pytest.raises(ZeroDivisionError):
         run_job(valkey.url, lambda: 1 / 0)
-    assert on_page("free") in step(valkey.url, "who NAME")
+    assert documented("free") in run_step(valkey.url, "who NAME")
 
 
-def test_the_log_has_a_job_that_lost_its_lock(valkey, caplog):
+def test_job_that_lost_its_lock_is_logged(valkey, caplog):
     with suppress(redbolt.LockLost):
         run_job(valkey.url, lambda: raw(valkey, "DEL", "name"))
     assert "LockLost: lock 'name'" in caplog.text
@@ -299,24 +309,24 @@ def test_the_log_has_a_job_that_lost_its_lock(valkey, caplog):
 # ---- Everything is out of stock ----
 
 
-def test_goods_under_another_prefix(valkey):
+def test_stock_show_names_its_prefix_if_items_are_under_another_prefix(valkey):
     redbolt.Stock(valkey.url, "shop:stock:").add({"chair": 3})
-    output = step(valkey.url, "stock show ARTICLE")
-    assert re.search(f"0 available, 0 reserved\n.*{on_page('looked on')} .*the prefix 'stock:'", output)
-    assert step(valkey.url, "stock show ARTICLE", "--prefix=shop:stock:").endswith(
+    output = run_step(valkey.url, "stock show ARTICLE")
+    assert re.search(f"0 available, 0 reserved\n.*{documented('looked on')} .*the prefix 'stock:'", output)
+    assert run_step(valkey.url, "stock show ARTICLE", "--prefix=shop:stock:").endswith(
         "3 available, 0 reserved\n"
     )
 
 
-def test_goods_that_are_all_reserved(valkey):
+def test_stock_commands_show_that_all_items_are_reserved(valkey):
     stock = redbolt.Stock(valkey.url)
     stock.add({"chair": 3})
     stock.reserve({"chair": 3}, id="order", ttl=600, customer="ann")
-    assert f"0 available, 3 {on_page('reserved')}" in step(valkey.url, "stock show ARTICLE")
-    assert re.search("until .*'ann'", step(valkey.url, "stock reservations ARTICLE"))
+    assert f"0 available, 3 {documented('reserved')}" in run_step(valkey.url, "stock show ARTICLE")
+    assert re.search("until .*'ann'", run_step(valkey.url, "stock reservations ARTICLE"))
 
 
-def test_each_negative_answer_says_where_it_looked(valkey, watch):
+def test_empty_result_names_the_server_database_and_prefix(valkey, watch):
     url = f"{valkey.url}/2"
     where = re.compile(f"looked on {valkey.url.removeprefix('redis://')}, database 2, with (no|the) prefix")
     assert where.search(watch(url)[-1])
@@ -329,23 +339,23 @@ def test_each_negative_answer_says_where_it_looked(valkey, watch):
 
 
 def test_doctor_shows_the_engine_and_the_round_trip(valkey):
-    assert re.search(r"engine (native|pure).*\n.*round trip \d+ us", step(valkey.url, "doctor"))
+    assert re.search(r"engine (native|pure).*\n.*round trip \d+ us", run_step(valkey.url, "doctor"))
 
 
 def test_watch_shows_each_new_waiter(valkey, watch):
-    with Rivals("threads", None, [valkey]) as rivals:
-        queue = [rivals.holder()]
-        lines = watch(valkey.url, *[lambda: queue.append(rivals.waiter())] * 2)
-        rivals.serve(*queue)
-    assert re.findall(rf"(\d) {on_page('waiting')}", "\n".join(lines)) == ["1", "2"]
+    with Rivals("threads", None, [valkey]) as contenders:
+        queue = [contenders.holder()]
+        lines = watch(valkey.url, *[lambda: queue.append(contenders.waiter())] * 2)
+        contenders.serve(*queue)
+    assert re.findall(rf"(\d) {documented('waiting')}", "\n".join(lines)) == ["1", "2"]
 
 
-def test_the_acl_log_shows_a_forbidden_queue(own_server):
-    raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~name", "&*", "+@all")
-    with Rivals("threads", None, [own_server]) as rivals:
-        holder = rivals.new().acquire().holds()
-        waiter = rivals.new(own_server.url.replace("//", "//clerk:secret@")).acquire()
-        eventually(lambda: on_page("redbolt_queue") in str(raw(own_server, "ACL", "LOG")))
+def test_the_acl_log_shows_a_forbidden_queue(private_server):
+    raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~name", "&*", "+@all")
+    with Rivals("threads", None, [private_server]) as contenders:
+        holder = contenders.new().acquire().holds()
+        waiter = contenders.new(private_server.url.replace("//", "//clerk:secret@")).acquire()
+        eventually(lambda: documented("redbolt_queue") in str(raw(private_server, "ACL", "LOG")))
         holder.release()
         waiter.holds().release()
 
@@ -353,28 +363,30 @@ def test_the_acl_log_shows_a_forbidden_queue(own_server):
 # ---- Errors after a deployment ----
 
 
-def test_doctor_names_a_missing_permission(own_server):
-    raw(own_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-set")
-    url = own_server.url.replace("//", "//clerk:secret@")
-    with pytest.raises(getattr(redbolt, on_page("SetupError"))):
+def test_doctor_names_a_missing_permission(private_server):
+    raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-set")
+    url = private_server.url.replace("//", "//clerk:secret@")
+    with pytest.raises(getattr(redbolt, documented("SetupError"))):
         new_lock(url).acquire()
-    assert re.search("problem: locks do not work.*'set'", step(url, "doctor"))
+    assert re.search("problem: locks do not work.*'set'", run_step(url, "doctor"))
 
 
-def test_doctor_names_a_server_that_is_down(own_server):
-    own_server.kill()
-    with pytest.raises(getattr(redbolt, on_page("NodesUnavailable"))):
-        new_lock(own_server.url).acquire(blocking=False)
-    assert re.search("(?s)problem: it does not answer.*looked on", step(own_server.url, "doctor"))
+def test_doctor_names_a_server_that_is_down(private_server):
+    private_server.kill()
+    with pytest.raises(getattr(redbolt, documented("NodesUnavailable"))):
+        new_lock(private_server.url).acquire(blocking=False)
+    assert re.search("(?s)problem: it does not answer.*looked on", run_step(private_server.url, "doctor"))
 
 
 # ---- The server is full ----
 
 
 @pytest.mark.slow
-def test_doctor_shows_a_full_server_and_its_policy(own_server):
-    raw(own_server, "CONFIG", "SET", "maxmemory", 1, "maxmemory-policy", "volatile-lru")
-    assert re.search(f"(?s){on_page('OOM')}.*maxmemory-policy volatile-lru", step(own_server.url, "doctor"))
+def test_doctor_shows_a_full_server_and_its_policy(private_server):
+    raw(private_server, "CONFIG", "SET", "maxmemory", 1, "maxmemory-policy", "volatile-lru")
+    assert re.search(
+        f"(?s){documented('OOM')}.*maxmemory-policy volatile-lru", run_step(private_server.url, "doctor")
+    )
 
 
 @pytest.mark.optional
@@ -388,8 +400,8 @@ def test_doctor_shows_a_full_server_and_its_policy(own_server):
     ],
     ids=["log", "order", "result"],
 )
-def test_bigkeys_finds_what_is_large(valkey, fill, found):
+def test_bigkeys_finds_large_logs_orders_and_results(valkey, fill, found):
     redbolt.Stock(valkey.url).add(dict.fromkeys(ARTICLES, 1))
     fill(valkey.url)
-    command = on_page("redis-cli -u URL --bigkeys").replace("URL", valkey.url).split()
+    command = documented("redis-cli -u URL --bigkeys").replace("URL", valkey.url).split()
     assert re.search(f"Biggest +{found}", subprocess.check_output(command, text=True))

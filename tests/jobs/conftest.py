@@ -1,4 +1,4 @@
-"""Fixtures for what decorators and jobs are tested with."""
+"""Fixtures for the tests of decorators and jobs."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from tests.support.event_loops import run
 
 
 @pytest.fixture
-def job_of(api: str) -> Callable[[Any, Any], Any]:
-    """Decorates a function with the parameters ``order_id`` and ``more``, of either kind, and returns what
-    calls it.
+def decorate_job(api: str) -> Callable[[Any, Any], Any]:
+    """Return a factory that applies a decorator to a sync or async job, and returns a sync callable.
+
+    The job has the parameters ``order_id`` and ``more``.
     """
 
     def make(decorator: Any, body: Any) -> Any:
@@ -47,7 +48,7 @@ def job_of(api: str) -> Callable[[Any, Any], Any]:
 
 
 @pytest.fixture
-def make_job(job_of, decorator):
-    """Makes an idempotent function with the ``decorator``. By default it returns the number of its run."""
+def make_idempotent(decorate_job, decorator):
+    """Return a factory of idempotent functions. By default, each returns the number of its run."""
     numbers = count(1)
-    return lambda body=lambda _: next(numbers), **options: job_of(decorator(**options), body)
+    return lambda body=lambda _: next(numbers), **options: decorate_job(decorator(**options), body)

@@ -1,4 +1,4 @@
-"""`redbolt.once(cron=...)`: each scheduled time succeeds once."""
+"""`redbolt.once(cron=...)`: a job has one successful run per scheduled time."""
 
 import sys
 import time
@@ -14,30 +14,32 @@ from tests.support import old_release
 from tests.support.clients import eventually, raw
 from tests.support.docs import blocks
 
-RECORD = "redbolt_once:{report}"
+RECORD_KEY = "redbolt_once:{report}"
 BERLIN = ZoneInfo("Europe/Berlin")
 DAYS = [datetime(2027, 1, 1, tzinfo=BERLIN) + timedelta(days) for days in range(365)]
 YEARLY = {"cron": "@yearly", "node_timeout": 10}
 
 
-def ms(moment):
+def epoch_ms(moment):
     return int((datetime.fromisoformat(moment) if isinstance(moment, str) else moment).timestamp() * 1000)
 
 
 @pytest.fixture
-def travel(valkey, monkeypatch):
-    """Sets the date: the calendar and the record are shifted against the server's clock."""
-    real, ahead = Cron._next_time_ms, 0
-    monkeypatch.setattr(Cron, "_next_time_ms", lambda self, time_ms: real(self, time_ms + ahead) - ahead)
+def set_time(valkey, monkeypatch):
+    """Return a function that sets the date, by shifting the schedule and the job record."""
+    real, offset_ms = Cron._next_time_ms, 0
+    monkeypatch.setattr(
+        Cron, "_next_time_ms", lambda self, time_ms: real(self, time_ms + offset_ms) - offset_ms
+    )
 
-    def to(time_ms):
-        nonlocal ahead
-        step = time_ms - int(time.time() * 1000) - ahead
-        ahead += step
-        if record := raw(valkey, "GET", RECORD):
-            raw(valkey, "SET", RECORD, " ".join(str(int(number) - step) for number in record.split()))
+    def move_to(time_ms):
+        nonlocal offset_ms
+        step = time_ms - int(time.time() * 1000) - offset_ms
+        offset_ms += step
+        if record := raw(valkey, "GET", RECORD_KEY):
+            raw(valkey, "SET", RECORD_KEY, " ".join(str(int(number) - step) for number in record.split()))
 
-    return to
+    return move_to
 
 
 @pytest.mark.slow
@@ -45,20 +47,21 @@ def travel(valkey, monkeypatch):
     ("cron", "times"),
     [
         ("0 2 * * 1-5", [day.replace(hour=2) for day in DAYS if day.weekday() < 5]),
-        ("0 2 * * *", [day.replace(hour=2) for day in DAYS]),  # missing in March, twice in October
+        # DST skips 2:00 in March and repeats it in October.
+        ("0 2 * * *", [day.replace(hour=2) for day in DAYS]),
         ("@monthly", [day for day in DAYS if day.day == 1]),
     ],
 )
-def test_a_year_of_early_late_and_repeated_calls(valkey, travel, cron, times):
+def test_job_runs_once_per_scheduled_time_despite_early_and_late_calls(valkey, set_time, cron, times):
     job = redbolt.once(valkey.url, "report", cron=cron, tz=BERLIN, node_timeout=10)(lambda: True)
     for count, moment in enumerate(times):
         if count:
-            travel(ms(moment) - 120_000)
+            set_time(epoch_ms(moment) - 120_000)
             assert not job(), moment
-        start = ms(moment) + (-30_000, 0, 180_000, 20 * 3_600_000)[count % 4]
-        travel(start)
+        start = epoch_ms(moment) + (-30_000, 0, 180_000, 20 * 3_600_000)[count % 4]
+        set_time(start)
         assert job(), moment
-        travel(start + 3_600_000)
+        set_time(start + 3_600_000)
         assert not job(), moment
 
 
@@ -77,8 +80,8 @@ def test_a_year_of_early_late_and_repeated_calls(valkey, travel, cron, times):
         ("0 9 L * *", "02-01 00:00+01", "02-28 09:00+01"),
     ],
 )
-def test_the_next_run(cron, now, due):
-    assert Cron(cron, "Europe/Berlin", 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
+def test_next_run_is_computed_from_the_cron_expression(cron, now, due):
+    assert Cron(cron, "Europe/Berlin", 0).period_at(epoch_ms(f"2027-{now}")).due == epoch_ms(f"2027-{due}")
 
 
 @pytest.mark.parametrize(
@@ -92,11 +95,11 @@ def test_the_next_run(cron, now, due):
         ("Europe/Berlin", "30 * * * *", "03-28 01:40+01", "03-28 03:30+02"),
     ],
 )
-def test_the_next_run_in_a_night_when_clocks_change(zone, cron, now, due):
-    assert Cron(cron, zone, 0).period_at(ms(f"2027-{now}")).due == ms(f"2027-{due}")
+def test_next_run_is_correct_across_dst_transitions(zone, cron, now, due):
+    assert Cron(cron, zone, 0).period_at(epoch_ms(f"2027-{now}")).due == epoch_ms(f"2027-{due}")
 
 
-def test_a_fixed_offset_of_pytz_is_not_utc():
+def test_pytz_fixed_offset_is_not_treated_as_utc():
     class FixedOffset(tzinfo):
         zone = None
 
@@ -106,8 +109,8 @@ def test_a_fixed_offset_of_pytz_is_not_utc():
         def dst(self, moment):
             return timedelta(0)
 
-    period = Cron("0 2 * * *", FixedOffset(), 0).period_at(ms("2027-01-01 00:00Z"))
-    assert period.due == ms("2027-01-01 18:00Z")
+    period = Cron("0 2 * * *", FixedOffset(), 0).period_at(epoch_ms("2027-01-01 00:00Z"))
+    assert period.due == epoch_ms("2027-01-01 18:00Z")
 
 
 @pytest.mark.parametrize(
@@ -121,21 +124,23 @@ def test_a_fixed_offset_of_pytz_is_not_utc():
     ],
 )
 def test_a_call_far_from_each_scheduled_time_is_logged(caplog, called, latest):
-    Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_off_schedule("report", ms(f"{called[4:]}+08"))
+    Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_off_schedule("report", epoch_ms(f"{called[4:]}+08"))
     both = f"called at {called}, but its latest scheduled time was {latest}"
     assert [both in message for message in caplog.messages] == ([True] if latest else [])
 
 
-def test_a_scheduler_in_another_zone_skips_no_run_in_silence(job_of, engine_kind, valkey, travel, caplog):
-    job = job_of(redbolt.once(valkey.url, "report", engine=engine_kind, **YEARLY), bool)
+def test_run_skipped_because_of_a_time_zone_mismatch_logs_a_warning(
+    decorate_job, engine_kind, valkey, set_time, caplog
+):
+    job = decorate_job(redbolt.once(valkey.url, "report", engine=engine_kind, **YEARLY), bool)
     for moment, result, warnings in (("2027-01-01 00:00Z", True, 0), ("2028-01-01 00:00+08", None, 1)):
-        travel(ms(moment))
+        set_time(epoch_ms(moment))
         assert (job(), caplog.text.count("job 'report' was called at")) == (result, warnings)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scheduler", ["apscheduler", "celery"])
-def test_the_schedulers_of_the_docs_agree_with_their_jobs(valkey, travel, caplog, scheduler):
+def test_documented_scheduler_examples_run_each_job_once_per_trigger(valkey, set_time, caplog, scheduler):
     (code,) = (block.code for block in blocks("docs/jobs.md") if f"from {scheduler}" in block.code)
     code, names = code.replace("redis://localhost:6379", valkey.url), {"__name__": "shop"}
     code = code.replace('"clean-up"', '"report"').replace('print("cleaning up")', 'return "sent"')
@@ -150,42 +155,46 @@ def test_the_schedulers_of_the_docs_agree_with_their_jobs(valkey, travel, caplog
         else:
             (entry,) = names["scheduler"].get_jobs()
             job, now = entry.func, entry.trigger.get_next_fire_time(None, now + timedelta(seconds=1))
-        travel(ms(now))
+        set_time(epoch_ms(now))
         assert [job() == "sent", job() == "sent"] == [True, False], now
     assert "was called at" not in caplog.text
 
 
-def test_only_a_success_counts(job_of, engine_kind, node):
+def test_failed_run_does_not_use_up_the_scheduled_time(decorate_job, engine_kind, node):
     once = redbolt.once(lambda: node.url, "report", engine=engine_kind, **YEARLY)
     with pytest.raises(ZeroDivisionError):
-        job_of(once, lambda _: 1 / 0)()
-    job = job_of(once, lambda _: "made")
+        decorate_job(once, lambda _: 1 / 0)()
+    job = decorate_job(once, lambda _: "made")
     assert [job(), job()] == ["made", None]
-    due = ms(f"{datetime.now(UTC).year + 1}-01-01 00:00Z")
-    assert raw(node, "GET", RECORD) == b"%d %d" % (due - 60_000, due)
+    due = epoch_ms(f"{datetime.now(UTC).year + 1}-01-01 00:00Z")
+    assert raw(node, "GET", RECORD_KEY) == b"%d %d" % (due - 60_000, due)
 
 
-def test_concurrent_calls_on_several_servers(job_of, engine_kind, valkeys):
-    job = job_of(redbolt.once([node.url for node in valkeys], "report", engine=engine_kind, **YEARLY), bool)
+def test_concurrent_calls_on_several_servers_run_the_job_once(decorate_job, engine_kind, valkeys):
+    job = decorate_job(
+        redbolt.once([node.url for node in valkeys], "report", engine=engine_kind, **YEARLY), bool
+    )
     with ThreadPoolExecutor(4) as hosts:
         results = list(hosts.map(job, [1] * 4))
     assert [*results, job()].count(True) == 1
 
 
-def test_a_clock_that_steps_back_across_the_scheduled_time(valkey, travel):
+def test_job_does_not_run_again_if_the_clock_is_set_back(valkey, set_time):
     job = redbolt.once(valkey.url, "report", **YEARLY)(lambda: True)
-    travel(ms("2027-01-01 00:00Z"))
+    set_time(epoch_ms("2027-01-01 00:00Z"))
     assert job()
-    travel(ms("2026-12-31 23:00Z"))
+    set_time(epoch_ms("2026-12-31 23:00Z"))
     assert not job()
 
 
-def test_the_rest_ends_between_reading_the_clock_and_the_acquire(valkey, monkeypatch):
-    """The call belongs to the run that is done. It would not count for the next, which would run again."""
+def test_job_is_skipped_if_it_becomes_due_between_clock_read_and_acquire(valkey, monkeypatch):
+    """The call belongs to the finished period. It would not count for the next, so the job would
+    run twice.
+    """
     real = Cron.period_at
 
     def period_at(self, now_ms):
-        raw(valkey, "SET", RECORD, f"{now_ms + 1} {now_ms + 60_001}")
+        raw(valkey, "SET", RECORD_KEY, f"{now_ms + 1} {now_ms + 60_001}")
         eventually(lambda: time.time() * 1000 > now_ms + 2)
         return real(self, now_ms)
 
@@ -194,7 +203,7 @@ def test_the_rest_ends_between_reading_the_clock_and_the_acquire(valkey, monkeyp
 
 
 @pytest.mark.slow
-def test_the_old_release_shares_lock_and_record(valkey):
+def test_cron_job_shares_lock_and_record_with_an_old_release(valkey):
     def old(name, every):
         job = f"redbolt.once({valkey.url!r}, {name!r}, {every!r}, node_timeout=10)(lambda: 1)"
         return old_release.run("-c", f"import redbolt; print({job}())").strip()
@@ -228,7 +237,7 @@ def test_a_wrong_schedule_fails_before_a_server_is_needed(arguments, message):
         redbolt.once(lambda: 1 / 0, "report", **arguments)
 
 
-def test_the_missing_extra_is_named(monkeypatch):
+def test_missing_cronsim_package_raises_an_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
     monkeypatch.delitem(sys.modules, "redbolt._jobs.cron")
     with pytest.raises(ModuleNotFoundError, match="pip install cronsim"):

@@ -1,4 +1,4 @@
-"""A job that a signal handler ends is not done; one that exits by itself is."""
+"""A job that calls `sys.exit` counts as done, unless the call comes from a signal handler."""
 
 import asyncio
 import signal
@@ -61,7 +61,7 @@ def exit_job(api, valkey):
     [lambda *_: sys.exit(), stop, replace_itself, Service(), partial(Service().__call__)],
     ids=["lambda", "function", "replaced", "object", "partial"],
 )
-def test_the_exit_of_a_signal_handler_is_no_success(exit_job, valkey, handler):
+def test_exit_from_a_signal_handler_does_not_mark_the_job_done(exit_job, valkey, handler):
     exit_job(handler, lambda: signal.raise_signal(signal.SIGTERM))
     assert not is_done(valkey.url)
 
@@ -86,7 +86,9 @@ HANDLER = "signal.signal(signal.SIGALRM, lambda *_: sys.exit())"
     ],
     ids=["gevent", "gevent's handler", "eventlet"],
 )
-def test_exits_of_greenlets(valkey, patch, handler, is_interrupted):
+def test_exit_in_a_greenlet_marks_the_job_done_unless_a_signal_caused_it(
+    valkey, patch, handler, is_interrupted
+):
     program = f"""{patch}
 import signal, sys, time, redbolt
 {handler}

@@ -18,7 +18,7 @@ def digest(*args, of=True, **kwargs):
     return fingerprint_maker(of, lambda value, other=None: None)(args, kwargs)
 
 
-def test_equal_data_and_only_that_has_the_same_fingerprint():
+def test_fingerprints_are_equal_exactly_for_equal_data():
     groups = [
         [200, 200.0, Decimal("200.00"), HTTPStatus.OK],
         [0, -0.0],
@@ -44,16 +44,16 @@ def test_stored_fingerprints_stay_valid():
 
 
 @pytest.mark.parametrize("of", ["value", ["value"], lambda value, other=None: value])
-def test_only_the_chosen_arguments_count(of):
+def test_fingerprint_covers_only_the_selected_arguments(of):
     assert digest(1, object(), of=of) == digest(value=1, of=of) != digest(2, of=of)
 
 
-def test_an_arbitrary_object_is_refused():
+def test_fingerprint_of_an_arbitrary_object_raises_type_error():
     with pytest.raises(TypeError, match="type object has no fingerprint"):
         digest([object()])
 
 
-def test_every_kind_of_parameter_counts():
+def test_fingerprint_covers_every_kind_of_parameter():
     make = fingerprint_maker(True, lambda a, /, b=2, *more, c=3, **rest: None)
     assert make((1,), {}) == make((1, 2), {"c": 3}) == make((1,), {"c": 3, "b": 2})
     calls = [

@@ -9,8 +9,8 @@ import redbolt
 from tests.support.clients import SLACK, eventually, raw
 
 pytestmark = pytest.mark.slow
-LIMIT = 20 * SLACK
-WATCHED = """
+TIMEOUT = 20 * SLACK
+FAULTHANDLER_PROGRAM = """
 import faulthandler, sys, threading, redbolt
 
 with redbolt.leader(sys.argv[1], "worker", timeout=2, renew=True) as me:
@@ -23,13 +23,15 @@ with redbolt.leader(sys.argv[1], "worker", timeout=2, renew=True) as me:
 def test_a_hung_leader_leads_again_after_max_hold(valkey):
     changes = []
     with redbolt.leader(valkey.url, "worker", changes.append, timeout=1, renew=True, max_hold=1):
-        eventually(lambda: changes.count(True) >= 2, LIMIT)
+        eventually(lambda: changes.count(True) >= 2, TIMEOUT)
 
     assert changes[:2] == [True, False]
 
 
-def test_a_watchdog_unseats_a_hung_leader(valkey):
-    hung = subprocess.run([sys.executable, "-c", WATCHED, valkey.url], capture_output=True, timeout=LIMIT)
+def test_faulthandler_timeout_kills_a_hung_leader_and_its_lock_expires(valkey):
+    hung = subprocess.run(
+        [sys.executable, "-c", FAULTHANDLER_PROGRAM, valkey.url], capture_output=True, timeout=TIMEOUT
+    )
 
     assert hung.stderr.startswith(b"Timeout")
-    eventually(lambda: not raw(valkey, "EXISTS", "worker"), LIMIT)
+    eventually(lambda: not raw(valkey, "EXISTS", "worker"), TIMEOUT)

@@ -1,4 +1,4 @@
-"""`redbolt.idempotent`: one caller runs, and all get its result."""
+"""`redbolt.idempotent`: one caller runs the function, and all callers get its result."""
 
 import asyncio
 import json
@@ -24,8 +24,8 @@ from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run
 
-RECORD = "redbolt_result:{pay:17}"
-SECRET = create_model("Secret", pin=(int, Field(1, exclude=True)))()  # has two digests
+RECORD_KEY = "redbolt_result:{pay:17}"
+SECRET = create_model("Secret", pin=(int, Field(1, exclude=True)))()  # its fingerprint has two digests
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def decorator(engine_kind, valkey):
     return partial(redbolt.idempotent, client=valkey.url, name="pay:{order_id}", engine=engine_kind)
 
 
-def in_loop(main):
+def run_async(main):
     async def closing():
         try:
             await main()
@@ -43,17 +43,17 @@ def in_loop(main):
     run(closing)
 
 
-def test_each_name_runs_once_until_its_result_is_forgotten(make_job, node):
-    pay = make_job(client=lambda: node.url, keep="1h")
+def test_each_name_runs_once_until_its_result_is_forgotten(make_idempotent, node):
+    pay = make_idempotent(client=lambda: node.url, keep="1h")
     assert [pay(), pay(17), pay(order_id=17, more=1), pay(18)] == [1, 1, 1, 2]
-    assert raw(node, "MGET", RECORD, "pay:17") == [b"text::1", None]
-    assert 3500 < raw(node, "TTL", RECORD) <= 3600
+    assert raw(node, "MGET", RECORD_KEY, "pay:17") == [b"text::1", None]
+    assert 3500 < raw(node, "TTL", RECORD_KEY) <= 3600
     assert [redbolt.forget_result(node.url, "pay:17") for _ in range(2)] == [True, False]
     assert [pay(17), pay(18)] == [3, 2]
 
 
-def test_a_repeated_call_only_reads(make_job, valkey):
-    pay = make_job()
+def test_repeated_call_only_reads_the_stored_result(make_idempotent, valkey):
+    pay = make_idempotent()
     pay()
     with redis.Redis.from_url(valkey.url) as client:
         client.config_resetstat()
@@ -63,83 +63,83 @@ def test_a_repeated_call_only_reads(make_job, valkey):
     assert "cmdstat_set" not in stats
 
 
-def test_all_callers_get_the_decoded_value(make_job):
+def test_all_callers_get_the_decoded_value(make_idempotent):
     same = [None, "", 0, False, 2**80, "椅:\ud800", float("nan")]
-    for at, (value, wanted) in enumerate([*zip(same, same, strict=True), ({1: (2,)}, {"1": [2]})]):
-        pay = make_job({at: value}.pop)  # a second run would fail
-        assert repr(pay(at)) == repr(pay(at)) == repr(wanted)
+    for index, (value, expected) in enumerate([*zip(same, same, strict=True), ({1: (2,)}, {"1": [2]})]):
+        pay = make_idempotent({index: value}.pop)  # a second run would fail
+        assert repr(pay(index)) == repr(pay(index)) == repr(expected)
 
 
 @pytest.mark.parametrize("codec", [pickle, (str, Decimal)])
-def test_a_codec(make_job, codec):
-    pay = make_job({17: Decimal("1.10")}.pop, codec=codec)
+def test_custom_codec_round_trips_the_result(make_idempotent, codec):
+    pay = make_idempotent({17: Decimal("1.10")}.pop, codec=codec)
     assert pay() == pay() == Decimal("1.10")
 
 
-def test_an_unusable_result_does_not_let_the_function_run_again(make_job):
+def test_an_unusable_result_does_not_let_the_function_run_again(make_idempotent):
     for value, codec, message in [
         (object(), None, "cannot be encoded .*object"),
         ("x" * (MAX_RESULT_BYTES - 1), None, "190,001 bytes"),
         (1, (int, int), "returned int"),
         ("x", (str, int), "cannot be decoded"),
     ]:
-        pay = make_job({message: value}.pop, codec=codec)
-        for wanted in (value, "none"):
+        pay = make_idempotent({message: value}.pop, codec=codec)
+        for expected in (value, "none"):
             with pytest.raises(ResultUnavailable, match=f"but its result.*{message}") as caught:
                 pay(message)
-            assert getattr(caught.value, "result", "none") == wanted
+            assert getattr(caught.value, "result", "none") == expected
             assert not hasattr(pickle.loads(pickle.dumps(caught.value)), "result")
 
 
-def test_the_largest_result_fits_with_the_longest_name(make_job):
+def test_the_largest_result_fits_with_the_longest_name(make_idempotent):
     name, value = "n" * (MAX_NAME_BYTES - 4), "x" * (MAX_RESULT_BYTES - 2)
-    pay = make_job({name: value}.pop, fingerprint=True)
+    pay = make_idempotent({name: value}.pop, fingerprint=True)
     assert pay(name, more=SECRET) == pay(name, more=SECRET) == value
     with pytest.raises(ValueError, match="at most 4,000 bytes"):
         pay(name + "n")
 
 
-def test_foreign_data_is_no_result(make_job, valkey):
-    raw(valkey, "SET", RECORD, "")
+def test_record_in_an_unknown_format_raises_result_unavailable(make_idempotent, valkey):
+    raw(valkey, "SET", RECORD_KEY, "")
     with pytest.raises(ResultUnavailable, match="unknown format"):
-        make_job()()
+        make_idempotent()()
 
 
-def test_after_an_exception_the_next_caller_runs(make_job):
+def test_after_an_exception_the_next_caller_runs(make_idempotent):
     with pytest.raises(ZeroDivisionError):
-        make_job(lambda _: 1 / 0)()
-    assert make_job(blocking=False)() == 1
+        make_idempotent(lambda _: 1 / 0)()
+    assert make_idempotent(blocking=False)() == 1
 
 
-def test_a_holder_that_lost_its_lease_stores_nothing(make_job, valkey):
+def test_a_holder_that_lost_its_lease_stores_nothing(make_idempotent, valkey):
     with pytest.raises(LockLost) as caught:
-        make_job(lambda _: raw(valkey, "DEL", "pay:17"))()
+        make_idempotent(lambda _: raw(valkey, "DEL", "pay:17"))()
     assert caught.value.result == 1
-    assert raw(valkey, "GET", RECORD) is None
+    assert raw(valkey, "GET", RECORD_KEY) is None
 
 
-def test_a_busy_lock_is_an_error_only_without_a_result(make_job, valkey, monkeypatch):
+def test_held_lock_raises_lock_timeout_only_if_no_result_is_stored(make_idempotent, valkey, monkeypatch):
     raw(valkey, "SET", "pay:17", "other")
-    pay, record_in = make_job(blocking=False), runs._record_from_votes
+    pay, record_in = make_idempotent(blocking=False), runs._record_from_votes
     with pytest.raises(LockTimeout):
         pay()
 
     def stored_after_the_read(votes):
-        raw(valkey, "SET", RECORD, "text::5")
+        raw(valkey, "SET", RECORD_KEY, "text::5")
         return record_in(votes)
 
     monkeypatch.setattr(runs, "_record_from_votes", stored_after_the_read)
     assert pay() == 5
 
 
-def test_other_arguments_are_an_error(make_job):
-    pay = make_job(fingerprint=True)
-    assert pay(a=1, b=2) == pay(17, more=None, b=2, a=1) == make_job()() == 1
+def test_different_arguments_raise_fingerprint_mismatch(make_idempotent):
+    pay = make_idempotent(fingerprint=True)
+    assert pay(a=1, b=2) == pay(17, more=None, b=2, a=1) == make_idempotent()() == 1
     with pytest.raises(FingerprintMismatch, match="'pay:17' has already run"):
         pay(a=1, b=3)
 
 
-def test_methods_and_recursion(decorator):
+def test_method_may_recurse_only_with_a_different_name(decorator):
     class Shop:
         @decorator(fingerprint=True)
         def total(self, order_id):
@@ -156,12 +156,12 @@ def test_methods_and_recursion(decorator):
             return await Shop.endless_async(order_id)
 
     assert Shop().total(3) == Shop().total(order_id=3) == 6
-    for call in (lambda: Shop().endless(17), lambda: in_loop(partial(Shop().endless_async, 18))):
+    for call in (lambda: Shop().endless(17), lambda: run_async(partial(Shop().endless_async, 18))):
         with pytest.raises(LockError, match=r"already|itself"):
             call()
 
 
-def test_a_cancelled_run_passes_to_a_waiter(decorator, valkey):
+def test_waiter_runs_the_function_if_the_first_call_is_cancelled(decorator, valkey):
     began = asyncio.Event()
 
     @decorator()
@@ -173,13 +173,13 @@ def test_a_cancelled_run_passes_to_a_waiter(decorator, valkey):
         first = asyncio.create_task(pay(17, 0))
         await began.wait()
         others = asyncio.gather(*(pay(17, caller) for caller in range(1, 20)))
-        await pay(18, 1)  # meanwhile they find no result
+        await pay(18, 1)  # meanwhile, the other callers find no result
         first.cancel()
         assert len(set(await others)) == 1
         assert await redbolt.asyncio.forget_result(valkey.url, "pay:17")
         assert await pay(17, 99) == 99
 
-    in_loop(main)
+    run_async(main)
 
 
 def test_a_cancellation_after_the_return_keeps_the_result(decorator, valkey):
@@ -192,33 +192,33 @@ def test_a_cancellation_after_the_return_keeps_the_result(decorator, valkey):
     async def main():
         with pytest.raises(asyncio.CancelledError):
             await asyncio.create_task(pay(17))
-        assert raw(valkey, "MGET", RECORD, "pay:17") == [b"text::5", None]
+        assert raw(valkey, "MGET", RECORD_KEY, "pay:17") == [b"text::5", None]
 
-    in_loop(main)
+    run_async(main)
 
 
-def test_forgetting_waits_for_a_run(make_job, valkey):
+def test_forget_result_is_blocked_by_a_running_call(make_idempotent, valkey):
     def body(_):
         with ThreadPoolExecutor(1) as pool:
             return repr(pool.submit(redbolt.forget_result, valkey.url, "pay:17", blocking=False).exception())
 
-    assert "LockTimeout" in make_job(body)()
+    assert "LockTimeout" in make_idempotent(body)()
 
 
-def test_a_client_that_decodes_and_adds_a_prefix(make_job, valkey, caplog):
+def test_idempotent_works_with_a_decoding_and_prefixing_client(make_idempotent, valkey, caplog):
     class Tenant(redis.Redis):
         def set(self, name, *args, **options):
             return super().set(f"shop:{name}", *args, **options)
 
     with Tenant.from_url(valkey.url, decode_responses=True) as client:
-        pay = make_job(client=client, prefix="shop:", codec=pickle)
+        pay = make_idempotent(client=client, prefix="shop:", codec=pickle)
         assert pay() == pay() == 1
         assert raw(valkey, "EXISTS", "redbolt_result:{shop:pay:17}")
         assert redbolt.forget_result(client, "pay:17", prefix="shop:")
     assert "decode" not in caplog.text
 
 
-def test_wrong_arguments_fail_at_decoration(make_job, valkeys):
+def test_wrong_arguments_fail_at_decoration(make_idempotent, valkeys):
     for options, message in [
         ({"keep": "soon"}, "keep"),
         ({"keep": 0}, "keep"),
@@ -229,11 +229,11 @@ def test_wrong_arguments_fail_at_decoration(make_job, valkeys):
         ({"kept": 5}, "kept"),
     ]:
         with pytest.raises((TypeError, ValueError), match=message):
-            make_job(**options)
+            make_idempotent(**options)
 
 
 @pytest.fixture(scope="module", params=["cluster", "sentinels"])
-def group(request):
+def deployment(request):
     with (
         LocalCluster(2, 0, node_timeout=30)
         if request.param == "cluster"
@@ -243,13 +243,13 @@ def group(request):
 
 
 @pytest.mark.slow
-def test_results_are_kept_on_clusters_and_behind_sentinels(make_job, group):
-    pay, names = make_job(client=group.url, name="{order_id}"), ["a", "{a}", "b", "x{b}"]
+def test_results_are_kept_on_clusters_and_behind_sentinels(make_idempotent, deployment):
+    pay, names = make_idempotent(client=deployment.url, name="{order_id}"), ["a", "{a}", "b", "x{b}"]
     assert [pay(name) for name in names * 2] == [1, 2, 3, 4] * 2
-    assert all(redbolt.forget_result(group.url, name) for name in names)
+    assert all(redbolt.forget_result(deployment.url, name) for name in names)
 
 
-CROWD = """
+WORKER_PROGRAM = """
 import asyncio, json, sys, redis, redbolt
 url, engine_kind = sys.argv[1:]
 client = redis.Redis.from_url(url)
@@ -272,8 +272,8 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_processes_threads_and_tasks_at_once(engine_kind, valkey):
-    command = [sys.executable, "-c", CROWD, valkey.url, engine_kind]
+def test_concurrent_processes_threads_and_tasks_share_one_run(engine_kind, valkey):
+    command = [sys.executable, "-c", WORKER_PROGRAM, valkey.url, engine_kind]
     start = partial(subprocess.Popen, command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
     with ExitStack() as stack:
         children = [stack.enter_context(start(env=os.environ | {"PYTHONHASHSEED": seed})) for seed in "123"]
@@ -287,16 +287,16 @@ def test_processes_threads_and_tasks_at_once(engine_kind, valkey):
 
 
 @pytest.mark.slow
-def test_after_a_killed_process_the_next_caller_runs(make_job, valkey):
+def test_after_a_killed_process_the_next_caller_runs(make_idempotent, valkey):
     code = f"import os, redbolt; redbolt.idempotent({valkey.url!r}, 'pay:17')(os.kill)(os.getpid(), 9)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == -9
     assert raw(valkey, "PEXPIRE", "pay:17", 100)  # instead of waiting for the whole lease
-    assert make_job()() == 1
+    assert make_idempotent()() == 1
 
 
 @pytest.mark.slow
-def test_results_follow_isolated_locks(make_job):
-    pay = make_job()
+def test_isolated_locks_also_isolates_stored_results(make_idempotent):
+    pay = make_idempotent()
     assert pay() == 1
     with isolated_locks():
         assert pay() == pay() == 2

@@ -82,7 +82,7 @@ def decorator(engine_kind, valkey):
     return partial(redbolt.idempotent, valkey.url, name="pay:{order_id}", engine=engine_kind)
 
 
-def test_a_missing_id_is_refused(make_job):
+def test_a_missing_id_is_refused(make_idempotent):
     for name, value in [
         *(("pay:{order_id}", value) for value in (None, "", b"", SecretStr(""))),
         ("pay:{order_id!r:>9}", ""),
@@ -92,31 +92,31 @@ def test_a_missing_id_is_refused(make_job):
         (lambda headers: f"pay:{headers.get('key')}:eu", {}),
     ]:
         with pytest.raises(ValueError, match="without an ID"):
-            make_job(pytest.fail, name=name)(value)
+            make_idempotent(pytest.fail, name=name)(value)
     with pytest.raises(ValueError, match="without an ID"):
-        make_job(pytest.fail)(order_id="")
+        make_idempotent(pytest.fail)(order_id="")
 
 
-def test_only_a_missing_id_is_refused(make_job, decorator):
-    pay = make_job()
+def test_zero_false_and_the_string_none_are_valid_ids(make_idempotent, decorator):
+    pay = make_idempotent()
     assert [pay(value) for value in (0, False, "None", 0)] == [1, 2, 3, 1]
-    assert make_job(name=lambda order: f"pay:{order or 'all'}")(None) == 4
-    assert make_job(name=lambda order: f"pay:{order}")("None") == 3
-    assert name_maker("a:{b}:{c}", lambda b, c: 0)((None, ""), {}) == "a:None:"  # as for `locked`
+    assert make_idempotent(name=lambda order: f"pay:{order or 'all'}")(None) == 4
+    assert make_idempotent(name=lambda order: f"pay:{order}")("None") == 3
+    assert name_maker("a:{b}:{c}", lambda b, c: 0)((None, ""), {}) == "a:None:"  # `locked` allows this
     with pytest.raises(ValueError, match="without an ID"):
         decorator()(lambda order_id: 1)("")
 
 
 @pytest.mark.parametrize("name", ["a:{key}", "a:{key!r}", lambda key: f"a:{key}"])
-def test_a_masked_secret_is_refused(name):
+def test_name_containing_a_masked_secret_is_refused(name):
     name_of = name_maker(name, lambda key: 0)
     with pytest.raises(ValueError, match="mask of a secret"):
         name_of((SecretStr("x"),), {})
     assert "*" * 10 in name_of(("*" * 10,), {})
 
 
-def test_a_value_with_two_spellings_warns_once_and_keeps_its_name(caplog):
-    for at, (value, warnings) in enumerate(
+def test_enum_or_bytes_in_a_name_warns_once_and_is_formatted_unchanged(caplog):
+    for index, (value, warnings) in enumerate(
         [
             (Shop.EU, 1),
             (State.PAID, 1),
@@ -127,11 +127,11 @@ def test_a_value_with_two_spellings_warns_once_and_keeps_its_name(caplog):
         ]
     ):
         function = partial(lambda key: f"a:{key}")
-        function.__qualname__ = f"spelling{at}"
-        for name in (f"a:{{spelling[{at}]}}", function):
+        function.__qualname__ = f"spelling{index}"
+        for name in (f"a:{{spelling[{index}]}}", function):
             caplog.clear()
             name_of = name_maker(name, lambda spelling: 0)
-            argument = value if name is function else {at: value}
+            argument = value if name is function else {index: value}
             assert name_of((argument,), {}) == name_of((argument,), {}) == f"a:{value}"
             assert len(caplog.records) == warnings
 
@@ -152,16 +152,16 @@ def test_two_functions_with_one_template_warn(valkeys, caplog):
     assert caplog.text.count("ship are idempotent under the same name") == 1
 
 
-def test_everyday_types_come_back(make_job):
+def test_standard_library_types_round_trip_as_results(make_idempotent):
     values = [Decimal("1.10"), datetime.now(UTC), date.min, time(1), timedelta(-1, 2, 3), uuid4(), Path("a")]
     values += [b"\xff", {1}, frozenset([(1,)]), ip_address("::1"), ip_interface("192.0.2.1/24")]
     values += [{(1, 2): ["class", None], date.max: [], "list": (1.5, "\ud800")}]
-    for at, value in enumerate(values):
-        pay = make_job({at: {"detail": value}}.pop)
-        assert repr(pay(at)) == repr(pay(at)) == repr({"detail": value})
+    for index, value in enumerate(values):
+        pay = make_idempotent({index: {"detail": value}}.pop)
+        assert repr(pay(index)) == repr(pay(index)) == repr({"detail": value})
 
 
-def test_objects_come_back_as_the_classes_that_the_function_names(decorator):
+def test_results_are_restored_as_the_classes_that_the_function_references(decorator):
     receipt = Receipt(
         receiptNumber=7,
         payment=Payment(method=Card(number="1"), account="bob", note="extra"),
@@ -186,12 +186,12 @@ def test_objects_come_back_as_the_classes_that_the_function_names(decorator):
     assert decorator()(lambda order_id: None)(2) == {"price": Decimal(1), "state": 1}
 
 
-def test_a_record_cannot_choose_a_class(make_job, valkey):
+def test_stored_record_cannot_instantiate_an_arbitrary_class(make_idempotent, valkey):
     raw(valkey, "SET", "redbolt_result:{pay:1}", 'typed::["class","decimal:Decimal","1"]')
     raw(valkey, "SET", "redbolt_result:{pay:2}", 'typed::["eval","1"]')
-    assert make_job()(1) == "1"
+    assert make_idempotent()(1) == "1"
     with pytest.raises(ResultUnavailable, match="cannot be decoded"):
-        make_job()(2)
+        make_idempotent()(2)
 
 
 def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
@@ -202,14 +202,14 @@ def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
 
 
 @pytest.mark.parametrize("codec", [None, json])
-def test_fingerprints_tell_what_the_caller_sent(make_job, codec):
+def test_model_fingerprint_depends_only_on_data_supplied_by_the_caller(make_idempotent, codec):
     def field(kind, value):
         return create_model("Model", field=(kind, ...))(field=value)
 
     filled = Payment()
     filled.tags.append("a")
-    pay = make_job(fingerprint=True, codec=codec)
-    for at, (first, other) in enumerate(
+    pay = make_idempotent(fingerprint=True, codec=codec)
+    for index, (first, other) in enumerate(
         [
             (Payment(method=Card(number="1")), Payment(method=Card(number="2"))),
             (field(Method, Method()), field(Method, Card(number="1"))),
@@ -224,16 +224,16 @@ def test_fingerprints_tell_what_the_caller_sent(make_job, codec):
             (ip_address("::1"), ip_address("::2")),
         ]
     ):
-        assert pay(at, more=first) == pay(at, more=first)
+        assert pay(index, more=first) == pay(index, more=first)
         with pytest.raises(FingerprintMismatch):
-            pay(at, more=other)
+            pay(index, more=other)
     assert pay("made", more=[Stamped()]) == pay("made", more=[Stamped()])
     assert pay("default", more=Payment()) == pay("default", more=Payment(account="ada", tags=[]))
     helper = create_model("Model", session=(Any, Field(exclude=True)))
     assert pay("helper", more=helper(session=object())) == pay("helper", more=helper(session=object()))
 
 
-BOTH = """
+SHARED_PROGRAM = """
 import sys, decimal, uuid, redbolt
 from tests.jobs.test_idempotent_values import Card, Method, Payment, RootModel, Shop, Stamped
 url, who, start = sys.argv[1:]
@@ -255,11 +255,15 @@ for at, model in enumerate(models):
 @pytest.mark.optional
 def test_the_old_release_shares_names_fingerprints_and_results(valkey, monkeypatch, capsys):
     def old(start):
-        return old_release.run("-c", BOTH, valkey.url, "old", start, release="0.1.0-3").decode().split()
+        return (
+            old_release.run("-c", SHARED_PROGRAM, valkey.url, "old", start, release="0.1.0-3")
+            .decode()
+            .split()
+        )
 
     def new(start):
         monkeypatch.setattr("sys.argv", ["", valkey.url, "new", start])
-        exec(BOTH, {})
+        exec(SHARED_PROGRAM, {})
         return capsys.readouterr().out.split()
 
     assert old("first") == new("first") == ["old"] * 4 + ["unavailable"]
@@ -267,7 +271,7 @@ def test_the_old_release_shares_names_fingerprints_and_results(valkey, monkeypat
     assert old("second") == ["new"] * 4 + ["unavailable"]
 
 
-def test_cloudpickle_sends_a_decorated_function(decorator, valkey):
+def test_decorated_function_can_be_pickled_with_cloudpickle(decorator, valkey):
     for decorate in (decorator(fingerprint=True), redbolt.locked(valkey.url, "pay:{order_id}")):
         pay = decorate(lambda order_id: Decimal(order_id))
         assert pay(order_id=1) == 1

@@ -27,70 +27,76 @@ def no_thread_is_left() -> bool:
     return not any(thread.name.startswith("redbolt leader") for thread in threading.enumerate())
 
 
-def test_one_leads_and_the_next_one_follows(engine_kind: str, valkey: LocalNode) -> None:
-    news: list[tuple[int, bool]] = []
-    made = [
+def test_only_one_candidate_leads_and_another_takes_over_after_close(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    changes: list[tuple[int, bool]] = []
+    candidates = [
         redbolt.leader(
-            valkey.url, "worker", lambda leads, at=at: news.append((at, leads)), engine=engine_kind, **OPTIONS
+            valkey.url,
+            "worker",
+            lambda leads, index=index: changes.append((index, leads)),
+            engine=engine_kind,
+            **OPTIONS,
         )
-        for at in range(3)
+        for index in range(3)
     ]
     try:
-        first = eventually(lambda: next((one for one in made if one.leads), None))
+        first = eventually(lambda: next((candidate for candidate in candidates if candidate.leads), None))
         assert first.wait(0)
-        assert sum(one.leads for one in made) == 1
-        others = [one for one in made if one is not first]
+        assert sum(candidate.leads for candidate in candidates) == 1
+        others = [candidate for candidate in candidates if candidate is not first]
         assert not others[0].wait(0.05)
         first.close()
         assert not first.leads
         assert not first.wait()
-        second = eventually(lambda: next((one for one in others if one.leads), None))
-        at = made.index(first)
-        assert news[:2] == [(at, True), (at, False)]
-        assert news[2] == (made.index(second), True)
+        second = eventually(lambda: next((candidate for candidate in others if candidate.leads), None))
+        index = candidates.index(first)
+        assert changes[:2] == [(index, True), (index, False)]
+        assert changes[2] == (candidates.index(second), True)
         assert repr(second) == "<Leader 'worker', leads>"
     finally:
-        for one in made:
-            one.close()
+        for candidate in candidates:
+            candidate.close()
     eventually(lambda: raw(valkey, "EXISTS", "worker") == 0)
 
 
-def test_a_lost_lead_is_reported_and_won_again(engine_kind: str, valkey: LocalNode, clock) -> None:
-    news: list[bool] = []
-    with redbolt.leader(valkey.url, "worker", news.append, engine=engine_kind, **OPTIONS) as me:
-        assert me.wait(5 * SLACK)
+def test_lost_leadership_is_reported_and_regained(engine_kind: str, valkey: LocalNode, clock) -> None:
+    changes: list[bool] = []
+    with redbolt.leader(valkey.url, "worker", changes.append, engine=engine_kind, **OPTIONS) as leader:
+        assert leader.wait(5 * SLACK)
         raw(valkey, "SET", "worker", "somebody else")
         clock(DUE)
-        eventually(lambda: news == [True, False])
-        assert not me.leads
+        eventually(lambda: changes == [True, False])
+        assert not leader.leads
         raw(valkey, "DEL", "worker")
-        assert me.wait(5 * SLACK)
-    assert news == [True, False, True, False]
+        assert leader.wait(5 * SLACK)
+    assert changes == [True, False, True, False]
     eventually(no_thread_is_left)
 
 
-def test_a_user_can_also_ask_for_losses_of_the_lock(engine_kind: str, valkey: LocalNode, clock) -> None:
+def test_leader_calls_the_on_lost_callback(engine_kind: str, valkey: LocalNode, clock) -> None:
     reasons: list[str] = []
 
     def on_lost(lease: redbolt.Lease, reason: str) -> None:
         reasons.append(reason)
 
-    with redbolt.leader(valkey.url, "worker", engine=engine_kind, on_lost=on_lost, **OPTIONS) as me:
-        assert me.wait(5 * SLACK)
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, on_lost=on_lost, **OPTIONS) as leader:
+        assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         clock(DUE)
         eventually(lambda: reasons)
 
 
-def test_it_no_longer_leads_when_that_is_reported(engine_kind: str, valkey: LocalNode) -> None:
+def test_leads_attribute_is_updated_before_on_change_is_called(engine_kind: str, valkey: LocalNode) -> None:
     seen: list[tuple[bool, bool]] = []
     begun = threading.Event()
 
-    def note(leads: bool) -> None:
+    def on_change(leads: bool) -> None:
         assert begun.wait(5 * SLACK)
-        seen.append((leads, me.leads))
+        seen.append((leads, leader.leads))
 
-    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind) as me:
+    with redbolt.leader(valkey.url, "worker", on_change, engine=engine_kind) as leader:
         begun.set()
         eventually(lambda: seen)
     assert seen == [(True, True), (False, False)]
@@ -98,9 +104,9 @@ def test_it_no_longer_leads_when_that_is_reported(engine_kind: str, valkey: Loca
     async def main() -> None:
         seen.clear()
         async with redbolt.asyncio.leader(
-            valkey.url, "worker", lambda leads: seen.append((leads, me.leads)), engine=engine_kind
-        ) as me:
-            assert await me.wait(5 * SLACK)
+            valkey.url, "worker", lambda leads: seen.append((leads, leader.leads)), engine=engine_kind
+        ) as leader:
+            assert await leader.wait(5 * SLACK)
             await soon(lambda: seen)
         await redbolt.asyncio.close()
 
@@ -108,42 +114,48 @@ def test_it_no_longer_leads_when_that_is_reported(engine_kind: str, valkey: Loca
     assert seen == [(True, True), (False, False)]
 
 
-def test_a_callback_that_would_end_its_thread(engine_kind: str, valkey: LocalNode, clock) -> None:
-    news: list[bool] = []
+def test_election_continues_if_the_callback_calls_sys_exit(
+    engine_kind: str, valkey: LocalNode, clock
+) -> None:
+    changes: list[bool] = []
 
-    def note(leads: bool) -> None:
-        news.append(leads)
+    def on_change(leads: bool) -> None:
+        changes.append(leads)
         if not leads:
             sys.exit()
 
-    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
-        assert me.wait(5 * SLACK)
+    with redbolt.leader(valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS) as leader:
+        assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         clock(DUE)
-        eventually(lambda: news == [True, False, True])
+        eventually(lambda: changes == [True, False, True])
 
 
-def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: LocalNode, clock) -> None:
-    """As one does that stops the work which it began."""
+def test_election_continues_if_the_callback_awaits_a_cancelled_task(
+    engine_kind: str, valkey: LocalNode, clock
+) -> None:
+    """A callback does this when it stops the work that it started."""
 
     async def main() -> None:
-        news: list[bool] = []
+        changes: list[bool] = []
         tasks: list[asyncio.Task[None]] = []
 
-        async def note(leads: bool) -> None:
-            news.append(leads)
+        async def on_change(leads: bool) -> None:
+            changes.append(leads)
             if leads:
                 tasks.append(asyncio.create_task(asyncio.sleep(60)))
             else:
                 tasks[-1].cancel()
                 await tasks[-1]
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
-            assert await me.wait(5 * SLACK)
+        async with redbolt.asyncio.leader(
+            valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS
+        ) as leader:
+            assert await leader.wait(5 * SLACK)
             raw(valkey, "DEL", "worker")
             clock(DUE)
-            await soon(lambda: news == [True, False, True])
-        assert news == [True, False, True, False]
+            await soon(lambda: changes == [True, False, True])
+        assert changes == [True, False, True, False]
         assert raw(valkey, "EXISTS", "worker") == 0
         await redbolt.asyncio.close()
 
@@ -151,38 +163,40 @@ def test_a_callback_that_awaits_a_cancelled_task(engine_kind: str, valkey: Local
 
 
 @pytest.mark.slow
-def test_arguments_for_waiting_do_not_apply(engine_kind: str, valkey: LocalNode) -> None:
-    """The lead is waited for as long as it takes."""
-    news: list[bool] = []
+def test_leader_ignores_blocking_and_blocking_timeout(engine_kind: str, valkey: LocalNode) -> None:
+    """A candidate waits for leadership indefinitely."""
+    changes: list[bool] = []
 
     async def main() -> None:
         async with redbolt.asyncio.leader(
-            valkey.url, "worker", news.append, engine=engine_kind, blocking_timeout=0.01
-        ) as me:
-            assert not await me.wait(0.1)
+            valkey.url, "worker", changes.append, engine=engine_kind, blocking_timeout=0.01
+        ) as leader:
+            assert not await leader.wait(0.1)
         await redbolt.asyncio.close()
 
     with redbolt.Lock(valkey.url, "worker", engine=engine_kind):
         run(main)
-        with redbolt.leader(valkey.url, "worker", news.append, engine=engine_kind, blocking=False) as me:
+        with redbolt.leader(
+            valkey.url, "worker", changes.append, engine=engine_kind, blocking=False
+        ) as leader:
             before = raw(valkey, "INFO", "stats")["total_commands_processed"]
-            assert not me.wait(0.1)
+            assert not leader.wait(0.1)
             assert raw(valkey, "INFO", "stats")["total_commands_processed"] - before < 20
         eventually(no_thread_is_left)
-    assert news == []
+    assert changes == []
 
 
-def test_who_leads(engine_kind: str, valkey: LocalNode) -> None:
-    """The holder of the lock is named after the place in the program that stands for the lead."""
+def test_holder_names_the_call_site_of_the_leader(engine_kind: str, valkey: LocalNode) -> None:
+    """The holder's label points to the line in the program that creates the leader."""
     found = []
-    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as me:
-        assert me.wait(5 * SLACK)
-        found.append(me.lock.holder())
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as leader:
+        assert leader.wait(5 * SLACK)
+        found.append(leader.lock.holder())
 
     async def main() -> None:
-        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind) as me:
-            assert await me.wait(5 * SLACK)
-            found.append(await me.lock.holder())
+        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind) as leader:
+            assert await leader.wait(5 * SLACK)
+            found.append(await leader.lock.holder())
         await redbolt.asyncio.close()
 
     run(main)
@@ -191,76 +205,80 @@ def test_who_leads(engine_kind: str, valkey: LocalNode) -> None:
         assert holder.place.startswith("test_leader.py:")
 
 
-def test_the_fence_of_the_lead(engine_kind: str, valkey: LocalNode) -> None:
-    with redbolt.leader(valkey.url, "worker", engine=engine_kind, fence=True) as me:
-        assert me.wait(5 * SLACK)
-        first = me.lock.fence
+def test_next_leader_gets_a_higher_fence(engine_kind: str, valkey: LocalNode) -> None:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, fence=True) as leader:
+        assert leader.wait(5 * SLACK)
+        first = leader.lock.fence
 
     async def main() -> None:
-        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind, fence=True) as me:
-            assert await me.wait(5 * SLACK)
-            assert me.lock.fence > first
+        async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind, fence=True) as leader:
+            assert await leader.wait(5 * SLACK)
+            assert leader.lock.fence > first
         await redbolt.asyncio.close()
 
     run(main)
 
 
-def test_a_pause_follows_a_fault(
+def test_candidate_backs_off_after_a_failed_acquire(
     engine_kind: str, valkey: LocalNode, clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also after a lead that was lost while `on_change` ran."""
+    """The backoff also applies if leadership was lost while `on_change` ran."""
     tries: list[float] = []
-    made: list[redbolt.Leader] = []
+    candidates: list[redbolt.Leader] = []
 
-    def refused(lock: redbolt.Lock, **options: Any) -> None:
+    def failing_acquire(lock: redbolt.Lock, **options: Any) -> None:
         tries.append(time.monotonic())
         raise redbolt.SetupError("no permission")
 
-    def note(leads: bool) -> None:
+    def on_change(leads: bool) -> None:
         if leads:
-            monkeypatch.setattr(redbolt.Lock, "acquire", refused)
+            monkeypatch.setattr(redbolt.Lock, "acquire", failing_acquire)
             raw(valkey, "DEL", "worker")
             clock(DUE)
-            eventually(lambda: made and not made[0].leads)
+            eventually(lambda: candidates and not candidates[0].leads)
 
     monkeypatch.setattr("redbolt.election._ERROR_BACKOFF", 0.2)
-    with redbolt.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as me:
-        made.append(me)
+    with redbolt.leader(valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS) as leader:
+        candidates.append(leader)
         eventually(lambda: len(tries) >= 2)
     assert tries[1] - tries[0] >= 0.2
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_child_process_does_not_wait_for_its_parents_lead(engine_kind: str, valkey: LocalNode) -> None:
-    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as me:
-        assert me.wait(5 * SLACK)
+def test_wait_returns_false_in_a_forked_child(engine_kind: str, valkey: LocalNode) -> None:
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind) as leader:
+        assert leader.wait(5 * SLACK)
         child = os.fork()
         if child == 0:
             code = 1
             try:
                 signal.alarm(round(10 * SLACK))
-                code = 2 + me.wait()
+                code = 2 + leader.wait()
             finally:
                 os._exit(code)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
 
 
-def test_for_tasks(engine_kind: str, valkey: LocalNode, clock) -> None:
+def test_async_leader_reports_a_loss_and_another_candidate_takes_over(
+    engine_kind: str, valkey: LocalNode, clock
+) -> None:
     async def main() -> None:
-        news: list[bool] = []
+        changes: list[bool] = []
 
-        async def note(leads: bool) -> None:
-            news.append(leads)
+        async def on_change(leads: bool) -> None:
+            changes.append(leads)
 
-        async with redbolt.asyncio.leader(valkey.url, "worker", note, engine=engine_kind, **OPTIONS) as first:
+        async with redbolt.asyncio.leader(
+            valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS
+        ) as first:
             assert await first.wait(5 * SLACK)
             async with redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind, **OPTIONS) as second:
                 assert not await second.wait(0.05)
                 assert repr(second) == "<Leader 'worker', does not lead>"
                 raw(valkey, "DEL", "worker")
                 clock(DUE)
-                await soon(lambda: news[:2] == [True, False])
+                await soon(lambda: changes[:2] == [True, False])
                 await first.close()
                 assert await second.wait(5 * SLACK)
         assert not first.leads
@@ -271,14 +289,14 @@ def test_for_tasks(engine_kind: str, valkey: LocalNode, clock) -> None:
     assert raw(valkey, "EXISTS", "worker") == 0
 
 
-def test_on_several_servers(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_leader_on_several_servers_uses_a_redlock(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [node.url for node in valkeys]
-    with redbolt.leader(urls, "worker", engine=engine_kind, node_timeout=2) as me:
-        assert me.wait(5 * SLACK)
-        assert type(me.lock) is redbolt.RedLock
+    with redbolt.leader(urls, "worker", engine=engine_kind, node_timeout=2) as leader:
+        assert leader.wait(5 * SLACK)
+        assert type(leader.lock) is redbolt.RedLock
 
 
-def test_what_cannot_work(valkey: LocalNode) -> None:
+def test_non_callable_on_change_raises_type_error(valkey: LocalNode) -> None:
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(TypeError, match="on_change must be callable"):
             module.leader(valkey.url, "worker", "me")  # type: ignore[arg-type]
@@ -289,56 +307,56 @@ def test_what_cannot_work(valkey: LocalNode) -> None:
 def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(
     engine_kind: str, valkey: LocalNode, clock
 ) -> None:
-    news: list[object] = []
+    changes: list[object] = []
     stop = threading.Event()
 
     def work(leads: bool) -> None:
-        news.append(leads)
+        changes.append(leads)
         if not leads:
             stop.set()
             return
         stop.clear()
         if stop.wait(5 * SLACK):
-            news.append(f"stopped with {raw(valkey, 'EXISTS', 'worker')} key")
+            changes.append(f"stopped with {raw(valkey, 'EXISTS', 'worker')} key")
 
-    with redbolt.leader(valkey.url, "worker", work, engine=engine_kind, **OPTIONS) as me:
-        assert me.wait(5 * SLACK)
+    with redbolt.leader(valkey.url, "worker", work, engine=engine_kind, **OPTIONS) as leader:
+        assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
         clock(DUE)
-        eventually(lambda: len(news) >= 5)
-    assert news == [True, False, "stopped with 0 key", False, True, False, "stopped with 1 key", False]
+        eventually(lambda: len(changes) >= 5)
+    assert changes == [True, False, "stopped with 0 key", False, True, False, "stopped with 1 key", False]
 
 
 @pytest.mark.slow
-def test_a_slow_start_is_told_of_a_loss_meanwhile_and_afterwards(
+def test_loss_is_reported_both_during_and_after_a_slow_callback(
     engine_kind: str, valkey: LocalNode, clock
 ) -> None:
-    news: list[object] = []
+    changes: list[object] = []
 
     async def main() -> None:
         async def start(leads: bool) -> None:
-            news.append(leads)
+            changes.append(leads)
             if leads:
                 raw(valkey, "SET", "worker", "somebody else")
                 clock(DUE)
-                await soon(lambda: False in news)
-                news.append("started")
+                await soon(lambda: False in changes)
+                changes.append("started")
 
         async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=engine_kind, **OPTIONS):
-            await soon(lambda: len(news) == 4)
+            await soon(lambda: len(changes) == 4)
         await redbolt.asyncio.close()
 
     run(main)
-    assert news == [True, False, "started", False]
+    assert changes == [True, False, "started", False]
 
 
 @pytest.mark.parametrize(("options", "grows"), [({}, True), ({"sleep": 0.1}, False)])
-def test_the_pauses_of_a_polling_standby_grow(engine_kind, valkey, monkeypatch, options, grows):
-    pauses, pause = [], redbolt.Retry.pause
-    monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: pauses.append(pause(*args)) or 0.002)
+def test_polling_standby_backs_off_unless_sleep_is_given(engine_kind, valkey, monkeypatch, options, grows):
+    backoffs, pause = [], redbolt.Retry.pause
+    monkeypatch.setattr(redbolt.Retry, "pause", lambda *args: backoffs.append(pause(*args)) or 0.002)
     raw(valkey, "SET", "worker", "the leader")
-    with redbolt.leader(valkey.url, "worker", engine=engine_kind, waiting="polling", **options) as me:
-        eventually(lambda: len(pauses) > 50)
+    with redbolt.leader(valkey.url, "worker", engine=engine_kind, waiting="polling", **options) as leader:
+        eventually(lambda: len(backoffs) > 50)
         raw(valkey, "DEL", "worker")
-        assert me.wait(5 * SLACK)
-    assert 1 < max(pauses) <= 3 if grows else max(pauses) <= 0.1
+        assert leader.wait(5 * SLACK)
+    assert 1 < max(backoffs) <= 3 if grows else max(backoffs) <= 0.1

@@ -14,10 +14,10 @@ pytestmark = pytest.mark.usefixtures("manual_gc")
 
 @pytest.fixture(params=["asyncio", "uvloop"])
 def loop(request):
-    made = pytest.importorskip(request.param).new_event_loop()
-    made.set_exception_handler(lambda loop, context: None)  # "Task was destroyed but it is pending"
-    yield made
-    made.close()
+    loop = pytest.importorskip(request.param).new_event_loop()
+    loop.set_exception_handler(lambda loop, context: None)  # "Task was destroyed but it is pending"
+    yield loop
+    loop.close()
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def test_a_leader_resigns_when_its_loop_is_closed(engine_kind, valkey, loop, ign
     assert ignored_errors == []
 
 
-def test_a_block_that_is_destroyed_beside_a_stopped_loop_resigns(engine_kind, valkey, loop):
+def test_leader_resigns_if_its_coroutine_is_closed_while_the_loop_is_stopped(engine_kind, valkey, loop):
     leader = redbolt.asyncio.leader(valkey.url, "worker", engine=engine_kind)
 
     async def lead():

@@ -1,4 +1,4 @@
-"""Callers who mean the same thing get the same lock name."""
+"""Equivalent arguments produce the same lock name."""
 
 import asyncio
 from functools import partial
@@ -18,7 +18,7 @@ class Cart:
 
 
 @pytest.mark.parametrize("decorator", [redbolt.locked, partial(redbolt.once, every=60)])
-def test_an_address_is_refused(valkey, decorator):
+def test_name_containing_a_memory_address_is_refused(valkey, decorator):
     async def pay(carts):
         pytest.fail("it ran")
 
@@ -29,20 +29,20 @@ def test_an_address_is_refused(valkey, decorator):
             asyncio.run(decorator(valkey.url, name)(pay)([Cart()]))
 
 
-def test_text_that_looks_like_an_address_stays_text():
+def test_string_that_looks_like_a_memory_address_is_accepted():
     cart = Cart()
     for value in (repr(cart), [repr(cart)]):
         assert name_maker("{text}", lambda text: None)((value,), {}) == str(value)
 
 
-def test_a_dict_or_set_logs_one_warning(caplog):
+def test_dict_or_set_in_a_name_logs_one_warning(caplog):
     for count, value in enumerate(({"a": 1}, {1, 2}, [frozenset("ab")]), 1):
         for _ in range(2):
             assert name_maker(f"{count}:{{tags}}", lambda tags: None)((value,), {}) == f"{count}:{value}"
         assert caplog.text.count("dict or set") == count
 
 
-def test_arguments_bind_as_in_the_call(engine_kind, valkey):
+def test_name_fields_bind_correctly_under_method_decorator(engine_kind, valkey):
     decorators = [
         redbolt.locked(valkey.url, name, engine=engine_kind) for name in ("cart:{cart}", "user:{user}")
     ]

@@ -17,11 +17,11 @@ from redbolt import LockLost
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 
-MEMORY = "redbolt_once:{report}"
+RECORD_KEY = "redbolt_once:{report}"
 
 
-class Runs:
-    """Counts the runs of a job. Time passes on the server when `later` is called."""
+class RunCounter:
+    """Counts the runs of a job. `advance` simulates the passing of time on the server."""
 
     def __init__(self, node: LocalNode) -> None:
         self.count = 0
@@ -31,110 +31,120 @@ class Runs:
         self.count += 1
         return self.count
 
-    def memory(self) -> tuple[int, int]:
-        """When the job may run again, and when it is due."""
-        free, due = raw(self._node, "GET", MEMORY).split()
+    def read_record(self) -> tuple[int, int]:
+        """Return when the job may run again, and when it is due."""
+        free, due = raw(self._node, "GET", RECORD_KEY).split()
         return int(free), int(due)
 
-    def later(self, seconds: float) -> None:
-        """Let seconds pass: whatever is remembered is that much older."""
-        free, due = (number - int(seconds * 1000) for number in self.memory())
-        raw(self._node, "SET", MEMORY, f"{free} {due}", "KEEPTTL")
+    def advance(self, seconds: float) -> None:
+        """Simulate elapsed time by moving the record's timestamps back."""
+        free, due = (number - int(seconds * 1000) for number in self.read_record())
+        raw(self._node, "SET", RECORD_KEY, f"{free} {due}", "KEEPTTL")
 
 
-def test_one_run_in_a_period(job_of, engine_kind: str, node: LocalNode) -> None:
-    runs = Runs(node)
-    hosts = [job_of(redbolt.once(node.url, "report", "100s", engine=engine_kind), runs) for _ in range(3)]
+def test_job_runs_once_per_period_across_hosts(decorate_job, engine_kind: str, node: LocalNode) -> None:
+    runs = RunCounter(node)
+    hosts = [
+        decorate_job(redbolt.once(node.url, "report", "100s", engine=engine_kind), runs) for _ in range(3)
+    ]
     assert [host() for host in hosts] == [1, None, None]
-    assert 0 < raw(node, "PTTL", MEMORY) <= 200_000
-    runs.later(89)
+    assert 0 < raw(node, "PTTL", RECORD_KEY) <= 200_000
+    runs.advance(89)
     assert hosts[1]() is None
-    runs.later(2)
+    runs.advance(2)
     assert [host() for host in hosts] == [2, None, None]
 
 
-def test_runs_that_come_early_or_late_do_not_move_the_others(
-    job_of, engine_kind: str, valkey: LocalNode
+def test_early_or_late_runs_do_not_shift_the_schedule(
+    decorate_job, engine_kind: str, valkey: LocalNode
 ) -> None:
-    runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", 100, engine=engine_kind), runs)
+    runs = RunCounter(valkey)
+    job = decorate_job(redbolt.once(valkey.url, "report", 100, engine=engine_kind), runs)
     job()
-    for later, due in (
+    for elapsed, due in (
         (91, 109),  # nine seconds early
         (109 + 50, 50),  # 50 seconds late
         (50 + 1000, 100),  # ten runs were left out: the next period begins now
-        (100 + 95, 100),  # so late that the next run may come early at once: the period begins now, too
+        (100 + 95, 100),  # so late that the next run would be allowed immediately: the period restarts
     ):
-        runs.later(later)
+        runs.advance(elapsed)
         job()
-        assert runs.memory()[1] / 1000 - time.time() == pytest.approx(due, abs=2 * SLACK)
+        assert runs.read_record()[1] / 1000 - time.time() == pytest.approx(due, abs=2 * SLACK)
         assert job() is None
     assert runs.count == 5
 
 
 def test_a_late_first_run_does_not_skip_the_next_day(valkey: LocalNode) -> None:
-    runs = Runs(valkey)
+    runs = RunCounter(valkey)
     job = redbolt.once(valkey.url, "report", "24h")(lambda: runs(None))
     job()
-    runs.later(86_400 - 180)
+    runs.advance(86_400 - 180)
     assert job() == 2
 
 
 def test_a_late_run_is_not_repeated_soon_after(valkey: LocalNode) -> None:
-    runs = Runs(valkey)
+    runs = RunCounter(valkey)
     job = redbolt.once(valkey.url, "report", "100h")(lambda: runs(None))
     job()
     for hours, result in ((175, 2), (32, None), (2, 3)):
-        runs.later(hours * 3600)
+        runs.advance(hours * 3600)
         assert job() == result
 
 
-def test_a_period_that_looks_like_months(valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_period_that_looks_like_months_logs_a_warning(
+    valkey: LocalNode, caplog: pytest.LogCaptureFixture
+) -> None:
     for every in ("1m", "PT1M", "1H30M", "1M"):
         redbolt.once(valkey.url, "report", every)
         assert ("not months" in caplog.text) == (every == "1M")
 
 
-def test_a_failure_frees_the_job(job_of, engine_kind: str, valkey: LocalNode) -> None:
-    broken = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: 1 // 0)
-    runs = Runs(valkey)
+def test_failed_job_can_run_again_unless_at_least_is_set(
+    decorate_job, engine_kind: str, valkey: LocalNode
+) -> None:
+    broken = decorate_job(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: 1 // 0)
+    runs = RunCounter(valkey)
     with pytest.raises(ZeroDivisionError):
         broken()
     assert raw(valkey, "KEYS", "*") == []
-    patient = job_of(
+    rate_limited = decorate_job(
         redbolt.once(valkey.url, "report", "24h", at_least="5m", engine=engine_kind), lambda _: 1 // 0
     )
     with pytest.raises(ZeroDivisionError):
-        patient()
-    job = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), runs)
+        rate_limited()
+    job = decorate_job(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), runs)
     assert job() is None
-    runs.later(301)
+    runs.advance(301)
     assert job() == 1
 
 
-def test_a_job_that_ends_the_program(job_of, engine_kind: str, valkey: LocalNode) -> None:
-    """The exit code says whether it has succeeded."""
-    for code, remembered in ((1, 0), ("no data", 0), (None, 1), (0, 1)):
-        raw(valkey, "DEL", MEMORY)
-        job = job_of(
+def test_job_that_calls_sys_exit_is_recorded_only_on_success(
+    decorate_job, engine_kind: str, valkey: LocalNode
+) -> None:
+    """The exit code says whether the job succeeded."""
+    for code, recorded in ((1, 0), ("no data", 0), (None, 1), (0, 1)):
+        raw(valkey, "DEL", RECORD_KEY)
+        job = decorate_job(
             redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _, code=code: sys.exit(code)
         )
         with pytest.raises(SystemExit):
             job()
-        assert raw(valkey, "EXISTS", "report", MEMORY) == remembered
+        assert raw(valkey, "EXISTS", "report", RECORD_KEY) == recorded
 
 
-def test_a_rest_that_is_longer_than_the_period(job_of, engine_kind: str, valkey: LocalNode) -> None:
-    runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1m", at_least="5m", engine=engine_kind), runs)
+def test_at_least_longer_than_the_period_delays_the_next_run(
+    decorate_job, engine_kind: str, valkey: LocalNode
+) -> None:
+    runs = RunCounter(valkey)
+    job = decorate_job(redbolt.once(valkey.url, "report", "1m", at_least="5m", engine=engine_kind), runs)
     assert [job(), job()] == [1, None]
-    runs.later(290)
+    runs.advance(290)
     assert job() is None
-    runs.later(11)
+    runs.advance(11)
     assert [job(), job()] == [2, None]
 
 
-def test_runs_do_not_overlap(job_of, engine_kind: str, valkey: LocalNode) -> None:
+def test_runs_do_not_overlap(decorate_job, engine_kind: str, valkey: LocalNode) -> None:
     begun, over = threading.Event(), threading.Event()
 
     def work(_):
@@ -142,7 +152,7 @@ def test_runs_do_not_overlap(job_of, engine_kind: str, valkey: LocalNode) -> Non
         assert over.wait(10 * SLACK)
         return "done"
 
-    job = job_of(
+    job = decorate_job(
         redbolt.once(valkey.url, "report", "0.1s", otherwise="runs elsewhere", engine=engine_kind), work
     )
     first = threading.Thread(target=job)
@@ -155,9 +165,11 @@ def test_runs_do_not_overlap(job_of, engine_kind: str, valkey: LocalNode) -> Non
     assert job() == "done"
 
 
-def test_a_run_that_takes_too_long(job_of, engine_kind: str, valkey: LocalNode) -> None:
-    """Others may run the job then, and the run that was too long gets an error."""
-    other = job_of(redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: "another run")
+def test_run_that_exceeds_at_most_raises_lock_lost(decorate_job, engine_kind: str, valkey: LocalNode) -> None:
+    """Another host may run the job as soon as ``at_most`` has elapsed."""
+    other = decorate_job(
+        redbolt.once(valkey.url, "report", "24h", engine=engine_kind), lambda _: "another run"
+    )
 
     def work(_):
         eventually(lambda: not raw(valkey, "EXISTS", "report"))
@@ -166,18 +178,20 @@ def test_a_run_that_takes_too_long(job_of, engine_kind: str, valkey: LocalNode) 
         threads.join(10 * SLACK)
 
     seen: list[object] = []
-    job = job_of(redbolt.once(valkey.url, "report", "24h", at_most=0.3 * SLACK, engine=engine_kind), work)
+    job = decorate_job(
+        redbolt.once(valkey.url, "report", "24h", at_most=0.3 * SLACK, engine=engine_kind), work
+    )
     with pytest.raises(LockLost):
         job()
     assert seen == ["another run"]
 
 
-@pytest.mark.parametrize("ends_well", [True, False])
-def test_a_run_that_takes_too_long_leaves_what_a_later_one_has_left(
-    job_of, engine_kind: str, valkey: LocalNode, ends_well: bool
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_expired_run_does_not_overwrite_the_record_of_a_later_run(
+    decorate_job, engine_kind: str, valkey: LocalNode, succeeds: bool
 ) -> None:
-    memory = Runs(valkey).memory
-    later = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: memory)
+    read_record = RunCounter(valkey).read_record
+    later = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: read_record)
     found = []
 
     def work(_):
@@ -185,30 +199,30 @@ def test_a_run_that_takes_too_long_leaves_what_a_later_one_has_left(
         threads = threading.Thread(target=later)
         threads.start()
         threads.join(10 * SLACK)
-        found.append(memory())
-        assert ends_well
+        found.append(read_record())
+        assert succeeds
 
     once = redbolt.once(valkey.url, "report", "24h", at_least="5m", at_most=0.3 * SLACK, engine=engine_kind)
-    with pytest.raises(LockLost if ends_well else AssertionError):
-        job_of(once, work)()
-    assert found == [memory()]
+    with pytest.raises(LockLost if succeeds else AssertionError):
+        decorate_job(once, work)()
+    assert found == [read_record()]
 
 
-def test_the_clock_of_the_server_is_set_back(job_of, engine_kind: str, valkey: LocalNode) -> None:
-    """What is remembered then lies further ahead than a period: the job runs all the same."""
-    runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
+def test_job_runs_if_the_server_clock_is_set_back(decorate_job, engine_kind: str, valkey: LocalNode) -> None:
+    """The record is then more than one period in the future, and is ignored."""
+    runs = RunCounter(valkey)
+    job = decorate_job(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
     job()
-    runs.later(-3 * 3600)
+    runs.advance(-3 * 3600)
     assert job() == 2
     assert job() is None
 
 
 def test_the_clock_of_a_host_does_not_matter(
-    job_of, engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+    decorate_job, engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runs = Runs(valkey)
-    job = job_of(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
+    runs = RunCounter(valkey)
+    job = decorate_job(redbolt.once(valkey.url, "report", "1h", engine=engine_kind), runs)
     job()
     real = time.time
     monkeypatch.setattr(time, "time", lambda: real() + 86_400)
@@ -216,8 +230,8 @@ def test_the_clock_of_a_host_does_not_matter(
 
 
 @pytest.mark.slow
-def test_a_host_that_dies_half_way(engine_kind: str, valkey: LocalNode) -> None:
-    """Its lock ends, and another host runs the job."""
+def test_another_host_runs_the_job_if_the_first_is_killed(engine_kind: str, valkey: LocalNode) -> None:
+    """The killed host's lock has to expire first."""
     code = f"""
         import redbolt, time
         @redbolt.once({valkey.url!r}, "report", "24h", timeout={0.5 * SLACK}, renew=True,
@@ -227,7 +241,7 @@ def test_a_host_that_dies_half_way(engine_kind: str, valkey: LocalNode) -> None:
             time.sleep(60)
         report()
         """
-    runs = Runs(valkey)
+    runs = RunCounter(valkey)
     job = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: runs(None))
     with subprocess.Popen([sys.executable, "-c", dedent(code)], stdout=subprocess.PIPE, text=True) as host:
         assert host.stdout.readline() == "begun\n"
@@ -237,74 +251,80 @@ def test_a_host_that_dies_half_way(engine_kind: str, valkey: LocalNode) -> None:
     assert eventually(job) == 1
 
 
-def test_on_several_servers(job_of, engine_kind: str) -> None:
-    """All of them remember the run, so a quorum still does when one fails."""
+def test_job_record_survives_the_failure_of_one_server(decorate_job, engine_kind: str) -> None:
+    """All servers record the run, so a quorum still has the record when one fails."""
     with LocalNodes(3) as nodes:
         once = redbolt.once([node.url for node in nodes], "report", "24h", engine=engine_kind, node_timeout=2)
-        runs = Runs(nodes[0])
+        runs = RunCounter(nodes[0])
         assert once(lambda: runs(None))() == 1
-        eventually(lambda: all(raw(node, "EXISTS", MEMORY) for node in nodes), what="all remember it")
+        eventually(lambda: all(raw(node, "EXISTS", RECORD_KEY) for node in nodes), what="all remember it")
         nodes[0].kill()
-        assert job_of(once, runs)() is None
+        assert decorate_job(once, runs)() is None
 
 
-def test_a_slow_server_remembers_a_run_that_ended_without_it(job_of, engine_kind: str) -> None:
-    """It does not answer before the others have decided: not when the job begins, and not when it ends."""
+def test_stalled_server_records_the_run_when_it_resumes(decorate_job, engine_kind: str) -> None:
+    """The other servers decide both the acquire and the release before the stalled server replies."""
     with LocalNodes(3) as nodes:
         nodes[2].pause()
         once = redbolt.once([node.url for node in nodes], "report", "24h", engine=engine_kind, node_timeout=2)
-        runs = Runs(nodes[0])
-        assert job_of(once, runs)() == 1
+        runs = RunCounter(nodes[0])
+        assert decorate_job(once, runs)() == 1
         nodes[2].resume()
-        eventually(lambda: raw(nodes[2], "EXISTS", MEMORY), what="the slow one remembers it")
+        eventually(lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="the slow one remembers it")
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_server_that_was_down_remembers_a_run(job_of, engine_kind: str, fails: bool) -> None:
-    """Also one that has failed, if the job is to rest all the same."""
+def test_server_that_was_down_records_the_run_after_its_restart(
+    decorate_job, engine_kind: str, fails: bool
+) -> None:
+    """A failed run is recorded too, because of ``at_least``."""
     with LocalNodes(3) as nodes:
         nodes[2].kill()
         once = redbolt.once([node.url for node in nodes], "report", "24h", at_least="5m", engine=engine_kind)
         with pytest.raises(ZeroDivisionError) if fails else nullcontext():
-            job_of(once, lambda _: 1 // (not fails))()
+            decorate_job(once, lambda _: 1 // (not fails))()
         nodes[2].start()
-        eventually(lambda: raw(nodes[2], "EXISTS", MEMORY), what="it remembers the run")
+        eventually(lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="it remembers the run")
 
 
 @pytest.mark.slow
-def test_hosts_that_begin_at_the_same_moment(
-    job_of, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
+def test_job_retries_after_a_split_vote(
+    decorate_job, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If each of them gets some of the servers, and nobody a quorum, they try again."""
+    """If each host gets some of the servers, and no host gets a quorum, they retry."""
     monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (2 * SLACK, 2 * SLACK))
-    for at, node in enumerate(valkeys):
+    for index, node in enumerate(valkeys):
         raw(node, "CONFIG", "RESETSTAT")
-        raw(node, "SET", "report", f"host {at % 3}", "PX", 60_000)
+        raw(node, "SET", "report", f"host {index % 3}", "PX", 60_000)
 
-    def give_up() -> None:
+    def undo_other_attempts() -> None:
         for node in valkeys:
             eventually(lambda node=node: "cmdstat_eval" in raw(node, "INFO", "commandstats"))
             raw(node, "DEL", "report")
 
-    others = threading.Thread(target=give_up)
+    others = threading.Thread(target=undo_other_attempts)
     others.start()
-    runs = Runs(valkeys[0])
-    job = job_of(redbolt.once([node.url for node in valkeys], "report", "24h", engine=engine_kind), runs)
+    runs = RunCounter(valkeys[0])
+    job = decorate_job(
+        redbolt.once([node.url for node in valkeys], "report", "24h", engine=engine_kind), runs
+    )
     assert job() == 1
     others.join()
     monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (60 * SLACK,))
     begun = time.monotonic()
-    assert job() is None  # at once, since a quorum remembers the run
+    assert job() is None  # returns immediately, since a quorum has recorded the run
     assert time.monotonic() - begun < 5 * SLACK
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("schedule", [{"every": "24h"}, {"cron": "@yearly"}], ids=["every", "cron"])
-def test_a_stall_of_the_servers_does_not_lose_the_run(job_of, engine_kind, caplog, schedule, count) -> None:
+def test_job_waits_for_stalled_servers_and_runs_once(
+    decorate_job, engine_kind, caplog, schedule, count
+) -> None:
     with LocalNodes(count) as nodes, ThreadPoolExecutor(2) as hosts:
         urls = [node.url for node in nodes] if count > 1 else nodes[0].url
-        job = job_of(redbolt.once(urls, "report", engine=engine_kind, node_timeout=1, **schedule), bool)
+        job = decorate_job(redbolt.once(urls, "report", engine=engine_kind, node_timeout=1, **schedule), bool)
         for node in nodes:
             node.pause()
         calls = [hosts.submit(job) for _ in range(2)]
@@ -315,7 +335,7 @@ def test_a_stall_of_the_servers_does_not_lose_the_run(job_of, engine_kind, caplo
 
 
 @pytest.mark.slow
-def test_a_token_that_is_left_from_an_outage_does_not_lose_the_run(job_of, valkey, monkeypatch) -> None:
+def test_job_runs_despite_a_stale_token_from_an_outage(decorate_job, valkey, monkeypatch) -> None:
     """The attempt of another host arrives when the server answers again, and its undo a little later."""
     real = redbolt._operations.once._random_backoff
     commands = iter([("SET", "report", "unanswered"), ("DEL", "report")])
@@ -326,20 +346,20 @@ def test_a_token_that_is_left_from_an_outage_does_not_lose_the_run(job_of, valke
         return real(longest)
 
     monkeypatch.setattr("redbolt._operations.once._random_backoff", pause)
-    job = job_of(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
+    job = decorate_job(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
     valkey.pause()
     assert job()
 
 
-def test_the_wait_for_a_server_ends(job_of, engine_kind: str) -> None:
+def test_job_raises_if_the_server_stays_unreachable(decorate_job, engine_kind: str) -> None:
     with LocalNodes() as nodes:
-        job = job_of(redbolt.once(nodes[0].url, "report", "24h", at_most=0.2, engine=engine_kind), bool)
+        job = decorate_job(redbolt.once(nodes[0].url, "report", "24h", at_most=0.2, engine=engine_kind), bool)
         nodes[0].kill()
         with pytest.raises(redbolt.NodesUnavailable):
             job()
 
 
-def test_what_cannot_work(valkey: LocalNode) -> None:
+def test_once_rejects_an_invalid_period_or_name(valkey: LocalNode) -> None:
     for every in ("every day", 0, "0s"):
         with pytest.raises(ValueError, match="every must be"):
             redbolt.once(valkey.url, "report", every)

@@ -26,7 +26,7 @@ def leader(url, **options):
 
 
 @pytest.fixture(autouse=True)
-def _forget_warnings():
+def _reset_warnings():
     warn_once.cache_clear()
 
 
@@ -59,7 +59,7 @@ def test_an_option_without_effect_gets_one_warning(valkey, caplog, use, options,
     assert warning in message
 
 
-def test_options_that_are_followed_get_no_warning(valkey, caplog):
+def test_effective_options_log_no_warning(valkey, caplog):
     locked(valkey.url, busy="skip", otherwise=0, blocking=True, blocking_timeout=5)
     locked(valkey.url, busy="raise", blocking=False)
     once(valkey.url, blocking=False)
@@ -85,13 +85,13 @@ def test_at_most_ends_a_renewed_lease(valkey, engine_kind):
         job()
 
 
-def test_an_invalid_wait_is_refused(valkey):
+def test_negative_blocking_timeout_is_refused(valkey):
     with pytest.raises(ValueError, match="blocking_timeout"):
         once(valkey.url, blocking_timeout=-1)
 
 
-def test_the_tries_of_a_waiting_job_can_be_limited(job_of, valkey, engine_kind):
+def test_retry_option_limits_the_attempts_of_a_waiting_job(decorate_job, valkey, engine_kind):
     options = {"blocking_timeout": "1h", "retry": redbolt.Retry(3, 0.01), "engine": engine_kind}
-    job = job_of(redbolt.once(valkey.url, "job", "24h", otherwise="skipped", **options), bool)
+    job = decorate_job(redbolt.once(valkey.url, "job", "24h", otherwise="skipped", **options), bool)
     raw(valkey, "SET", "job", "another host")
     assert job() == "skipped"

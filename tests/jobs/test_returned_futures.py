@@ -1,4 +1,4 @@
-"""A decorator below ours may start a coroutine and return its future, as in Tornado and Twisted."""
+"""An inner decorator may start a coroutine and return its future, as in Tornado and Twisted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DECORATORS = {
 
 
 class Deferred:
-    """The part of Twisted's class that tells its state."""
+    """A stub of Twisted's Deferred, with only its state attributes."""
 
     called = is_cancelled = False
     paused = 0
@@ -33,8 +33,8 @@ class Deferred:
         self.is_cancelled = True
 
 
-def returning(future):
-    """A generator function below a decorator that returns this future for it."""
+def function_returning(future):
+    """Return a wrapped generator function whose wrapper returns ``future``."""
 
     def steps():
         yield
@@ -43,7 +43,7 @@ def returning(future):
 
 
 @pytest.fixture(params=DECORATORS)
-def guard(request, valkey, engine_kind):
+def decorator(request, valkey, engine_kind):
     return DECORATORS[request.param](valkey.url, "account", engine=engine_kind)
 
 
@@ -59,11 +59,11 @@ def test_once_runs_started_coroutine_exactly_once(valkey, engine_kind):
     assert asyncio.run(main()) == ("sent", None)
 
 
-def test_pending_deferred_logs_warning_and_is_not_cancelled(guard, caplog):
+def test_pending_deferred_logs_warning_and_is_not_cancelled(decorator, caplog):
     warn_once.cache_clear()
     deferred = Deferred()
     with suppress(redbolt.ResultUnavailable):  # `idempotent` cannot store it
-        assert guard(returning(deferred))() is deferred
+        assert decorator(function_returning(deferred))() is deferred
     assert not deferred.is_cancelled
     assert "lock ends before the job does" in caplog.text
 
@@ -79,4 +79,4 @@ def test_a_coroutine_that_has_finished_under_the_lock_is_accepted(valkey):
     future.set_result(1)
     deferred.called = True
     for finished in (future, deferred):
-        assert redbolt.locked(valkey.url, "account")(returning(finished))() is finished
+        assert redbolt.locked(valkey.url, "account")(function_returning(finished))() is finished

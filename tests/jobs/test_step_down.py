@@ -1,4 +1,4 @@
-"""A leader steps down when it is told to or cannot start, and a candidate reports a wrong setup."""
+"""A leader steps down on request or if its callback fails, and a candidate reports setup errors."""
 
 import asyncio
 import threading
@@ -12,7 +12,7 @@ import redbolt.asyncio
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import awaited, run, soon
 
-LIMIT = 10 * SLACK
+TIMEOUT = 10 * SLACK
 
 
 async def call(method, *arguments):
@@ -26,127 +26,127 @@ def server(engine_kind, valkey):
 
 @pytest.fixture
 def election(module, server, monkeypatch):
-    """Runs ``scenario(stand)``, where ``await stand(on_change)`` adds a candidate."""
+    """Runs ``scenario(add_candidate)``, where ``await add_candidate(on_change)`` adds a candidate."""
     monkeypatch.setattr("redbolt.election._SESSION_ACQUIRE_TIMEOUT", 0.2)
     shared = {"name": uuid.uuid4().hex, **server}
 
     async def main(scenario):
-        async def stand(on_change=None, **options):
-            me = module.leader(on_change=on_change, **shared | options)
+        async def add_candidate(on_change=None, **options):
+            leader = module.leader(on_change=on_change, **shared | options)
             if module is redbolt:
-                stack.callback(me._thread.join, LIMIT)
-                return stack.enter_context(me)
-            return await stack.enter_async_context(me)
+                stack.callback(leader._thread.join, TIMEOUT)
+                return stack.enter_context(leader)
+            return await stack.enter_async_context(leader)
 
         async with AsyncExitStack() as stack:
             stack.push_async_callback(redbolt.asyncio.close)
-            await scenario(stand)
+            await scenario(add_candidate)
 
     return lambda scenario: run(lambda: main(scenario))
 
 
 class TestOnEachBackend:
-    def test_even_a_later_candidate_gets_the_lead(self, election):
-        async def scenario(stand):
-            news = []
-            first = await stand(news.append)
-            assert await call(first.wait, LIMIT)
+    def test_candidate_that_joins_after_a_step_down_becomes_leader(self, election):
+        async def scenario(add_candidate):
+            changes = []
+            first = await add_candidate(changes.append)
+            assert await call(first.wait, TIMEOUT)
             await call(first.step_down)
-            assert news == [True, False]
+            assert changes == [True, False]
             assert not await call(first.lock.locked)
             assert not await call(first.wait, 0.05)
-            assert await call((await stand()).wait, LIMIT)
+            assert await call((await add_candidate()).wait, TIMEOUT)
 
         election(scenario)
 
-    def test_it_stands_again_after_the_given_pause(self, election):
-        async def scenario(stand):
-            first = await stand()
-            assert await call(first.wait, LIMIT)
-            second = await stand()
+    def test_leader_rejoins_the_election_after_the_given_pause(self, election):
+        async def scenario(add_candidate):
+            first = await add_candidate()
+            assert await call(first.wait, TIMEOUT)
+            second = await add_candidate()
             await call(second.step_down, "1h")  # a standby has nothing to give up
             with pytest.raises(ValueError, match="pause"):
                 first.step_down(-1)
             assert first.leads
             await call(first.step_down, "1h")
-            assert await call(second.wait, LIMIT)
+            assert await call(second.wait, TIMEOUT)
             lease = second._lease
             await call(second.step_down, 0.01)
-            assert await call(second.wait, LIMIT)
+            assert await call(second.wait, TIMEOUT)
             assert second._lease is not lease
 
         election(scenario)
 
     @pytest.mark.parametrize("fails", [False, True])
-    def test_a_callback_steps_down_or_fails(self, election, fails, caplog):
-        news, made = [], []
+    def test_leadership_passes_on_if_the_callback_steps_down_or_fails(self, election, fails, caplog):
+        changes, candidates = [], []
 
         def start(leads):
-            news.append(leads)
+            changes.append(leads)
             if fails:
                 raise ConnectionError("no database")
-            eventually(lambda: made)[0].step_down()
+            eventually(lambda: candidates)[0].step_down()
 
-        async def scenario(stand):
-            made.append(await stand(start))
-            await soon(lambda: news)
-            assert await call((await stand()).wait, LIMIT)
-            assert news == [True, False]
+        async def scenario(add_candidate):
+            candidates.append(await add_candidate(start))
+            await soon(lambda: changes)
+            assert await call((await add_candidate()).wait, TIMEOUT)
+            assert changes == [True, False]
 
         election(scenario)
         assert ("has failed" in caplog.text) == fails
 
 
-def test_work_that_the_callback_waits_for_can_step_down(election, module, monkeypatch):
+def test_step_down_keeps_the_lock_until_a_running_callback_returns(election, module, monkeypatch):
     monkeypatch.setattr(f"{module.__name__}.election.STEP_DOWN_TIMEOUT", 0.01)
     monkeypatch.setattr(f"{module.__name__}.election.CALLBACK_TIMEOUT", 0.01)
-    news, done = [], threading.Event()
+    changes, done = [], threading.Event()
 
     def work(leads):
-        news.append(leads)
-        return done.wait(LIMIT) if module is redbolt else soon(done.is_set)
+        changes.append(leads)
+        return done.wait(TIMEOUT) if module is redbolt else soon(done.is_set)
 
-    async def scenario(stand):
-        me = await stand(work)
-        await soon(lambda: news)
-        await call(me.step_down)
-        assert not me.leads
-        await soon(lambda: news == [True, False])
-        assert await call(me.lock.locked)
+    async def scenario(add_candidate):
+        leader = await add_candidate(work)
+        await soon(lambda: changes)
+        await call(leader.step_down)
+        assert not leader.leads
+        await soon(lambda: changes == [True, False])
+        assert await call(leader.lock.locked)
         done.set()
-        assert await call((await stand()).wait, LIMIT)
-        assert news == [True, False, False]
+        assert await call((await add_candidate()).wait, TIMEOUT)
+        assert changes == [True, False, False]
 
     election(scenario)
 
 
 @pytest.mark.parametrize("module", [redbolt.asyncio])
 def test_close_does_not_interrupt_a_step_down(election):
-    async def scenario(stand):
-        news, stopped = [], asyncio.Event()
+    async def scenario(add_candidate):
+        changes, stopped = [], asyncio.Event()
 
-        async def note(leads):
-            news.append(leads)
-            await (me.step_down() if leads else stopped.wait())
-            news.append("returned")
+        async def on_change(leads):
+            changes.append(leads)
+            await (leader.step_down() if leads else stopped.wait())
+            changes.append("returned")
 
-        me = await stand(note)
-        await soon(lambda: False in news)
+        leader = await add_candidate(on_change)
+        await soon(lambda: False in changes)
         asyncio.get_running_loop().call_soon(stopped.set)
-        await me.close()
-        assert news == [True, "returned", False, "returned"]
-        assert not await me.lock.locked()
+        await leader.close()
+        assert changes == [True, "returned", False, "returned"]
+        assert not await leader.lock.locked()
 
     election(scenario)
 
 
 @pytest.mark.parametrize(("options", "pause"), [({}, 5), ({"sleep": 0.1}, 5), ({"sleep": 20}, 22)])
-def test_the_pause_outlasts_that_of_a_polling_candidate(election, options, pause):
-    async def scenario(stand):
-        me = await stand(**options)
-        assert await call(me.wait, LIMIT)
-        await call(me.step_down)
-        assert me._rejoin_delay == pause
+def test_step_down_pause_exceeds_the_polling_interval(election, options, pause):
+    async def scenario(add_candidate):
+        leader = await add_candidate(**options)
+        assert await call(leader.wait, TIMEOUT)
+        await call(leader.step_down)
+        assert leader._rejoin_delay == pause
 
     election(scenario)
 
@@ -156,18 +156,18 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valke
     monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
     user = uuid.uuid4().hex
 
-    async def scenario(stand):
-        first = await stand()
-        assert await call(first.wait, LIMIT)
-        me = await stand(client=f"redis://{user}:secret@{valkey.host}:{valkey.port}")
-        for timeout in LIMIT, 0:
+    async def scenario(add_candidate):
+        first = await add_candidate()
+        assert await call(first.wait, TIMEOUT)
+        leader = await add_candidate(client=f"redis://{user}:secret@{valkey.host}:{valkey.port}")
+        for timeout in TIMEOUT, 0:
             with pytest.raises(redbolt.SetupError):
-                await call(me.wait, timeout)
+                await call(leader.wait, timeout)
         raw(valkey, "ACL", "SETUSER", user, "on", ">secret", "~*", "&*", "+@all")
-        await soon(lambda: me._failure is None)
-        assert not await call(me.wait, 0)
+        await soon(lambda: leader._failure is None)
+        assert not await call(leader.wait, 0)
         await call(first.close)
-        assert await call(me.wait, LIMIT)
+        assert await call(leader.wait, TIMEOUT)
 
     try:
         election(scenario)
@@ -181,13 +181,13 @@ def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, m
     def fail(*arguments, **options):
         raise OSError("too many open files")
 
-    async def scenario(stand):
+    async def scenario(add_candidate):
         with monkeypatch.context() as patch:
             patch.setattr(module.Lock, "acquire", fail)
-            me = await stand()
+            leader = await add_candidate()
             with pytest.raises(OSError, match="too many open files"):
-                await call(me.wait, LIMIT)
-        await soon(lambda: me.leads)
-        assert await call(me.wait, LIMIT)
+                await call(leader.wait, TIMEOUT)
+        await soon(lambda: leader.leads)
+        assert await call(leader.wait, TIMEOUT)
 
     election(scenario)

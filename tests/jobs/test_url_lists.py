@@ -1,4 +1,4 @@
-"""A list of URLs never stands for its first server alone."""
+"""A list of URLs is never reduced to its first server."""
 
 import pytest
 
@@ -8,11 +8,11 @@ from tests.support.clients import raw
 
 
 @pytest.mark.parametrize("separator", [",", ", ", ";", " ", "\n"])
-def test_a_list_is_a_quorum(engine_kind, valkeys, separator):
+def test_string_of_several_urls_configures_a_quorum(engine_kind, valkeys, separator):
     text = separator.join(f"{node.url}/1" for node in valkeys)
     for module in (redbolt, redbolt.asyncio):
-        for made in (module.RedLock(text, "a"), module.connect(text).red_lock("a"), module.Locker(text)):
-            assert [node.db for node in made.nodes] == [1] * len(valkeys)
+        for lock in (module.RedLock(text, "a"), module.connect(text).red_lock("a"), module.Locker(text)):
+            assert [node.db for node in lock.nodes] == [1] * len(valkeys)
         with pytest.raises(ValueError, match="several servers"):
             module.Lock(text, "a")
 

@@ -21,7 +21,7 @@ def use_with_quota(url, name):
 
 
 def write_bookings(node, *bookings):
-    """Each booking is its minutes from now, its total, and its period in hours."""
+    """Store bookings, each given as (minutes from now, running total, period in hours)."""
     now = int(raw(node, "TIME")[0]) * 1_000_000
     for minutes, total, hours in bookings:
         at = now + minutes * 60_000_000
@@ -29,7 +29,7 @@ def write_bookings(node, *bookings):
         raw(node, "ZADD", "sms", total, struct.pack(">6d", at, total, min(at, now), 0, period, at + period))
 
 
-def test_a_limiter_is_shown_left_by_unlock_and_reset(node):
+def test_who_shows_a_limiter_unlock_keeps_it_and_reset_clears_it(node):
     limiter = RateLimiter(node.url, "sms", "5/h", blocking=False, node_timeout=5)
     assert limiter.acquire(2)
     assert limiter.acquire(3)
@@ -56,7 +56,7 @@ def test_a_limiter_is_shown_left_by_unlock_and_reset(node):
     assert limiter.acquire(5)
 
 
-def test_old_bookings_are_left_out_and_later_ones_are_waiters(valkey):
+def test_who_omits_expired_bookings_and_counts_future_bookings_as_waiters(valkey):
     write_bookings(valkey, (-90, 100, 1), (-70, 101, 1), (-30, 103, 1), (10, 106, 1), (20, 110, 1))
 
     [held] = admin.who(valkey.url, "sms")
@@ -80,7 +80,7 @@ def test_a_longer_period_does_not_count_the_deleted_bookings(valkey):
 
 
 @pytest.mark.parametrize("member", ["ann", "x" * 48, b"\xff" * 48, bytes(48)])
-def test_another_sorted_set_is_no_limiter(valkey, member):
+def test_unrelated_sorted_set_is_not_treated_as_a_limiter(valkey, member):
     raw(valkey, "ZADD", "scores", 0, member)
 
     assert str(admin.who(valkey.url, "scores")[0]) == "not a lock: the key holds a zset"
@@ -89,7 +89,7 @@ def test_another_sorted_set_is_no_limiter(valkey, member):
 
 
 @pytest.mark.parametrize(("name", "other"), [("llm*", "llm2"), ("{shop}:llm", "{shop}:llm:ann")])
-def test_quotas_are_shown_and_reset_but_not_those_of_a_similar_name(valkey, name, other):
+def test_who_and_reset_cover_quotas_but_skip_a_limiter_with_a_similar_name(valkey, name, other):
     assert use_with_quota(valkey.url, other)
     others_keys = set(raw(valkey, "KEYS", "*"))
     assert use_with_quota(valkey.url, name)
@@ -103,7 +103,7 @@ def test_quotas_are_shown_and_reset_but_not_those_of_a_similar_name(valkey, name
     assert set(raw(valkey, "KEYS", "*")) == others_keys
 
 
-def test_a_quota_cannot_have_the_key_of_another_limiters_quota(valkey):
+def test_quota_name_with_a_colon_is_refused(valkey):
     with pytest.raises(ValueError, match="no colon: write 'ann_tokens'"):
         RateLimiter(valkey.url, "{shop}:llm", "3/h", quotas={"ann:tokens": "2k/day"})
 
@@ -116,7 +116,7 @@ def test_a_quota_that_has_outlived_the_key_of_its_limiter_is_reset(valkey):
     assert raw(valkey, "KEYS", "*") == []
 
 
-def test_without_the_permission_to_scan_nothing_is_deleted(valkey):
+def test_reset_deletes_nothing_without_scan_permission(valkey):
     assert use_with_quota(valkey.url, "llm")
     raw(valkey, "ACL", "SETUSER", "limits", "on", ">secret", "+@all", "-scan", "~*")
     url = valkey.url.replace("//", "//limits:secret@")

@@ -54,7 +54,7 @@ def test_quotas_are_booked_together_or_not_at_all(new_limiter, valkey):
 
 
 @pytest.mark.parametrize("uses", [{"words": 1}, {"": 1}, {"tokens": 101}, {"tokens": -1}])
-def test_a_wrong_use_books_nothing(valkey, uses):
+def test_invalid_uses_argument_raises_and_books_nothing(valkey, uses):
     limiter = RateLimiter(valkey.url, "llm", "3/h", quotas={"tokens": "100/h"})
     with pytest.raises(ValueError, match=r"quota|use of"):
         limiter.acquire(uses=uses)
@@ -69,31 +69,40 @@ def test_a_pickle_keeps_the_quotas(valkey):
     assert not pickle.loads(pickle.dumps(limiter)).acquire(uses={"tokens": 60})
 
 
-def test_a_user_with_rights_for_one_key_waits_and_does_not_starve(valkey):
+def test_waiter_with_permission_for_only_one_key_does_not_starve(valkey):
     commands = "eval evalsha zadd zrange zrangebyscore zremrangebyrank del pexpire time"
-    raw(valkey, "ACL", "SETUSER", "narrow", "on", ">secret", "~sms", *[f"+{one}" for one in commands.split()])
+    raw(
+        valkey,
+        "ACL",
+        "SETUSER",
+        "narrow",
+        "on",
+        ">secret",
+        "~sms",
+        *[f"+{command}" for command in commands.split()],
+    )
     try:
         limiter = RateLimiter(valkey.url.replace("://", "://narrow:secret@"), "sms", "2/h", node_timeout=5)
-        asks = (2, 0), (1, 0), (1, 2), (2, 0), (2, 2)  # weights, and the seconds for which they have waited
-        words = [book_ahead(limiter, {"": weight}, waited=waited).status for weight, waited in asks]
-        assert words == ["DONE", "LATER", "LATER", "LATER", "BOOKED"]
+        requests = (2, 0), (1, 0), (1, 2), (2, 0), (2, 2)  # (weight, seconds already waited)
+        statuses = [book_ahead(limiter, {"": weight}, waited=waited).status for weight, waited in requests]
+        assert statuses == ["DONE", "LATER", "LATER", "LATER", "BOOKED"]
     finally:
         raw(valkey, "ACL", "DELUSER", "narrow")
 
 
-def test_in_an_outage_only_a_call_that_may_wait_tries_again(monkeypatch):
-    pauses = []
+def test_only_a_blocking_acquire_retries_during_an_outage(monkeypatch):
+    backoffs = []
     with LocalNodes(1) as nodes:
         limiter = RateLimiter(nodes[0].url, "sms", "10/s", node_timeout=5)
         nodes[0].kill()
 
-        def start_at_third_pause(until_ns):
-            pauses.append(until_ns)
-            if len(pauses) == 3:
+        def start_at_third_backoff(until_ns):
+            backoffs.append(until_ns)
+            if len(backoffs) == 3:
                 nodes[0].start()
 
-        monkeypatch.setattr("redbolt._engine.drivers.sleep_until", start_at_third_pause)
+        monkeypatch.setattr("redbolt._engine.drivers.sleep_until", start_at_third_backoff)
         with pytest.raises(redbolt.NodesUnavailable):
             limiter.acquire(blocking=False)
-        assert not pauses
+        assert not backoffs
         assert limiter.acquire(blocking_timeout=60)

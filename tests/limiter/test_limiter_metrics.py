@@ -19,7 +19,7 @@ from tests.support.clients import raw
 LETTERS = str.maketrans("0123456789", "abcdefghij")
 
 
-class Exports:
+class Exporters:
     """Statistics, Prometheus and OpenTelemetry side by side."""
 
     def __init__(self):
@@ -40,9 +40,11 @@ class Exports:
         return [point for metric in scope.metrics for point in metric.data.data_points]
 
     def outcomes(self):
-        """Those of ``acquire``, as each of the three counts them."""
-        prometheus = [(one.labels, one.value) for one in self.samples() if one.name == "redbolt_calls_total"]
-        telemetry = [(one.attributes, one.value) for one in self.points() if "outcome" in one.attributes]
+        """Return the outcomes of ``acquire``, as counted by each of the three exporters."""
+        prometheus = [
+            (item.labels, item.value) for item in self.samples() if item.name == "redbolt_calls_total"
+        ]
+        telemetry = [(item.attributes, item.value) for item in self.points() if "outcome" in item.attributes]
         exported = [
             +Counter({labels["outcome"]: value for labels, value in series if labels["method"] == "acquire"})
             for series in (prometheus, telemetry)
@@ -51,19 +53,19 @@ class Exports:
 
 
 @pytest.fixture
-def exports(monkeypatch):
+def exporters(monkeypatch):
     monkeypatch.setattr(monitoring, "_collectors", [])
     monkeypatch.setattr(events, "observers", ())
     monkeypatch.setattr(events, "wait_observers", ())
     monkeypatch.setattr(events, "call_observers", ())
     monkeypatch.setattr(events, "has_observers", False)
 
-    made = Exports()
-    yield made
-    made.provider.shutdown()
+    exporters = Exporters()
+    yield exporters
+    exporters.provider.shutdown()
 
 
-def test_grants_waits_refusals_and_faults_are_counted(valkey, exports):
+def test_grants_waits_refusals_and_faults_are_counted(valkey, exporters):
     hourly = RateLimiter(valkey.url, "sms", "1/h", blocking=False, node_timeout=5)
     assert hourly.acquire()
     assert not hourly.acquire()
@@ -71,19 +73,19 @@ def test_grants_waits_refusals_and_faults_are_counted(valkey, exports):
     raw(valkey, "SET", "taken", "data")
     with pytest.raises(redbolt.SetupError):
         RateLimiter(valkey.url, "taken", "1/h", node_timeout=5).acquire()
-    assert exports.outcomes() == [{"done": 1, "rate_limited": 1, "failed": 1}] * 3
+    assert exporters.outcomes() == [{"done": 1, "rate_limited": 1, "failed": 1}] * 3
 
     # On a slow machine, the period may pass between two calls.
     quick = RateLimiter(valkey.url, "mail", "1/50ms", node_timeout=5)
     for _ in range(5):
         assert quick.acquire()
-    counted, *exported = exports.outcomes()
+    counted, *exported = exporters.outcomes()
     assert counted["waited"] >= 1
     assert counted["done"] + counted["waited"] == 6
     assert exported == [counted] * 2
 
 
-def test_peek_and_reset_are_no_grants(valkey, exports):
+def test_peek_and_reset_are_counted_separately_from_acquire(valkey, exporters):
     limiter = RateLimiter(valkey.url, "sms", "1/h", node_timeout=5)
     assert limiter.acquire()
     assert not limiter.peek()
@@ -94,7 +96,7 @@ def test_peek_and_reset_are_no_grants(valkey, exports):
 
 
 @pytest.mark.slow
-def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exports, caplog):
+def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exporters, caplog):
     def serve(numbers):
         for number in numbers:
             name = f"api:{number}".translate(LETTERS)  # names with digits would be grouped anyway
@@ -107,7 +109,12 @@ def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exports, caplo
                     limiter.acquire()
 
     def sizes():
-        return len(exports.samples()), len(exports.points()), len(redbolt.stats().groups), len(caplog.records)
+        return (
+            len(exporters.samples()),
+            len(exporters.points()),
+            len(redbolt.stats().groups),
+            len(caplog.records),
+        )
 
     serve(range(1))
     first_sizes = sizes()
@@ -115,4 +122,4 @@ def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exports, caplo
 
     assert sizes() == first_sizes
     assert b"api:" not in pickle.dumps(redbolt.stats())
-    assert exports.outcomes() == [{"done": 10_000, "rate_limited": 1000, "failed": 1000}] * 3
+    assert exporters.outcomes() == [{"done": 10_000, "rate_limited": 1000, "failed": 1000}] * 3

@@ -1,4 +1,4 @@
-"""The waiters of a `RateLimiter` stand in a queue, and those that give up keep nobody out."""
+"""The waiters of a `RateLimiter` form a queue, and a cancelled waiter blocks nobody."""
 
 import asyncio
 import os
@@ -22,45 +22,48 @@ def new_limiter(valkey):
     assert not queues
 
 
-class FarBookings(ServerClock):
+class UnlimitedBookingProxy(ServerClock):
     """Lets the script book any time ahead, so that a booking lasts for as long as a test needs."""
 
-    def _with_clock(self, words):
-        if words[0].upper() == b"EVALSHA":
-            return words[0], b"0" * 40, *words[2:]  # so the client sends the text
+    def _with_clock(self, arguments):
+        if arguments[0].upper() == b"EVALSHA":
+            # An unknown digest makes the client send the source.
+            return arguments[0], b"0" * 40, *arguments[2:]
         return tuple(
-            word.replace(b"1500000", b"1e12") if words[0].upper() == b"EVAL" and word is words[1] else word
-            for word in words
+            word.replace(b"1500000", b"1e12")
+            if arguments[0].upper() == b"EVAL" and word is arguments[1]
+            else word
+            for word in arguments
         )
 
 
 @pytest.fixture
-def far_bookings(valkey):
-    with FarBookings(valkey) as proxy:
+def far_booking_limiter(valkey):
+    with UnlimitedBookingProxy(valkey) as proxy:
         yield redbolt.asyncio.RateLimiter(proxy.url, "sms", "1/h", node_timeout=5)
     assert not queues
 
 
-async def until(condition):
+async def wait_until(condition):
     async with asyncio.timeout(20):
         while not condition():
             await asyncio.sleep(0.002)
 
 
-def is_answered(queue):
-    """Whether the first waiter has a booking, or was told to ask again."""
+def has_reply(queue):
+    """Return whether the first waiter has a booking, or was told to retry later."""
     return queue.first.booking or (
         queue.first in queue._unbooked
         and raw(f"redis://{queue._name[0][0].address}", "KEYS", "redbolt_claim:*")
     )
 
 
-async def line_up(limiter, count, weight=1):
-    """Start tasks, and return them when they all wait, and the first has had its answer."""
+async def start_waiters(limiter, count, weight=1):
+    """Start tasks, and return them once all are queued and the first has a reply from the server."""
     before = sum(len(queue._waiters) for queue in queues.values())
     tasks = [asyncio.create_task(limiter.acquire(weight)) for _ in range(count)]
-    await until(
-        lambda: any(len(queue._waiters) == before + count and is_answered(queue) for queue in queues.values())
+    await wait_until(
+        lambda: any(len(queue._waiters) == before + count and has_reply(queue) for queue in queues.values())
     )
     return tasks
 
@@ -76,7 +79,7 @@ def stopped_loop_with_waiter(limiter):
     loop = asyncio.new_event_loop()
     try:
         loop.run_until_complete(limiter.acquire())
-        [task] = loop.run_until_complete(line_up(limiter, 1))
+        [task] = loop.run_until_complete(start_waiters(limiter, 1))
         yield loop, task
         loop.run_until_complete(cancel([task]))
         loop.run_until_complete(loop.shutdown_asyncgens())
@@ -84,11 +87,11 @@ def stopped_loop_with_waiter(limiter):
         loop.close()
 
 
-def test_a_booking_is_passed_on_and_in_the_end_withdrawn(valkey, far_bookings):
+def test_booking_passes_to_the_next_waiter_and_the_last_withdraws_it(valkey, far_booking_limiter):
     async def main():
-        limiter = far_bookings
+        limiter = far_booking_limiter
         assert await limiter.acquire()
-        tasks = await line_up(limiter, 100)
+        tasks = await start_waiters(limiter, 100)
         booked = raw(valkey, "ZRANGE", "sms", 0, -1)
         assert len(booked) == 2
 
@@ -100,12 +103,14 @@ def test_a_booking_is_passed_on_and_in_the_end_withdrawn(valkey, far_bookings):
     asyncio.run(main())
 
 
-def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(far_bookings, valkey, monkeypatch):
+def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(
+    far_booking_limiter, valkey, monkeypatch
+):
     monkeypatch.setattr("redbolt._limiter.cancellation_shield._CANCEL_GRACE_PERIOD", 20)
     send = Shield._send
 
     async def main():
-        limiter = far_bookings
+        limiter = far_booking_limiter
         assert await limiter.acquire()
         task = asyncio.create_task(limiter.acquire())
 
@@ -121,11 +126,11 @@ def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(far_booki
     assert raw(valkey, "ZCARD", "sms") == 1
 
 
-def test_a_newcomer_does_not_pass_and_is_told_the_length_of_the_line(new_limiter):
+def test_new_caller_cannot_overtake_and_its_retry_after_includes_the_queue(new_limiter):
     async def main():
         limiter = new_limiter("3/h")
         assert await limiter.acquire(2)
-        tasks = await line_up(limiter, 3, weight=3)
+        tasks = await start_waiters(limiter, 3, weight=3)
 
         other = new_limiter("3/h")
         async with asyncio.timeout(20):
@@ -133,17 +138,17 @@ def test_a_newcomer_does_not_pass_and_is_told_the_length_of_the_line(new_limiter
         for refusal in *refusals, await other.peek():
             assert (
                 2.9 * 3600 < refusal.retry_after <= 4 * 3600
-            )  # at least; the first waiter has no booking yet
+            )  # a lower bound, since the first waiter has no booking yet
         await cancel(tasks)
 
     asyncio.run(main())
 
 
-def test_of_a_burst_those_are_refused_at_once_who_would_wait_too_long(new_limiter):
+def test_callers_in_a_burst_are_refused_immediately_if_they_would_time_out(new_limiter):
     async def main():
         limiter = new_limiter("2/h")
         tasks = [asyncio.create_task(limiter.acquire(blocking_timeout="2.5h")) for _ in range(10)]
-        await until(lambda: sum(task.done() for task in tasks) >= 6)
+        await wait_until(lambda: sum(task.done() for task in tasks) >= 6)
         outcomes = [bool(task.result()) if task.done() else None for task in tasks]
         await cancel(tasks)
         assert outcomes == [True] * 2 + [None] * 4 + [False] * 4
@@ -151,19 +156,19 @@ def test_of_a_burst_those_are_refused_at_once_who_would_wait_too_long(new_limite
     asyncio.run(main())
 
 
-def test_after_a_reset_the_line_moves_in_order_and_in_groups(new_limiter, valkey):
+def test_waiters_are_admitted_in_order_and_in_batches_after_a_reset(new_limiter, valkey):
     async def main():
         limiter = new_limiter("100/h")
         assert await limiter.acquire(100)
-        tasks = await line_up(limiter, 60)
+        tasks = await start_waiters(limiter, 60)
         ended = []
         for task in tasks:
             task.add_done_callback(ended.append)
 
         with Monitor(valkey) as monitor:
             await limiter.reset()
-            await until(lambda: len(ended) == 60)
-            assert sum(words[0] == "EVALSHA" for words in monitor.seen()) < 20
+            await wait_until(lambda: len(ended) == 60)
+            assert sum(arguments[0] == "EVALSHA" for arguments in monitor.seen()) < 20
         assert ended == tasks
         assert all(task.result() for task in tasks)
         assert (await limiter.peek()).remaining <= 40
@@ -173,17 +178,17 @@ def test_after_a_reset_the_line_moves_in_order_and_in_groups(new_limiter, valkey
 
 @pytest.mark.gate
 @pytest.mark.slow
-def test_a_thread_passes_a_stopped_loop_whose_task_then_books_again(new_limiter):
+def test_thread_overtakes_a_stopped_event_loop_whose_task_then_books_again(new_limiter):
     with stopped_loop_with_waiter(new_limiter("1/s")) as (loop, task):
-        began = time.time()  # the server's clock, by which it books
+        began = time.time()  # bookings use the server's wall clock
         assert new_limiter("1/s", api=redbolt).acquire(blocking_timeout=20)
         assert loop.run_until_complete(task)
-        assert time.time() - began > 2.2  # the third turn from now, not the first
+        assert time.time() - began > 2.2  # the task gets the third slot from now, not the first
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="this system has no os.fork")
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_forked_child_does_not_stand_behind_the_waiters_of_its_parent(new_limiter, valkey):
+def test_forked_child_does_not_queue_behind_the_waiters_of_its_parent(new_limiter, valkey):
     with stopped_loop_with_waiter(new_limiter("1/h")):
         raw(valkey, "DEL", "sms")
         child = os.fork()

@@ -18,21 +18,21 @@ pytestmark = pytest.mark.slow
 WORKERS = 3
 
 
-def example(name):
+def load_example(name):
     return SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "examples" / name)))
 
 
 @pytest.fixture(scope="module")
 def api():
-    return example("api_rate_limit.py")
+    return load_example("api_rate_limit.py")
 
 
 @pytest.fixture(scope="module")
 def batch():
-    return example("prompt_batch.py")
+    return load_example("prompt_batch.py")
 
 
-def in_workers(coroutines):
+def run_in_workers(coroutines):
     """Run each coroutine on an event loop and a thread of its own."""
     with ThreadPoolExecutor(len(coroutines)) as pool:
         return list(pool.map(asyncio.run, coroutines))
@@ -43,10 +43,10 @@ def test_each_user_gets_exactly_the_limit_from_all_workers(api, valkey):
         app = api.create_app(valkey.url, node_timeout=60)
         return await asyncio.gather(api.send(app, user=1, requests=15), api.send(app, user=2, requests=15))
 
-    by_worker = in_workers([worker() for _ in range(WORKERS)])
+    by_worker = run_in_workers([worker() for _ in range(WORKERS)])
 
-    for of_user in zip(*by_worker, strict=True):
-        responses = [response for sent in of_user for response in sent]
+    for user_responses in zip(*by_worker, strict=True):
+        responses = [response for sent in user_responses for response in sent]
         granted = [response.headers for response in responses if response.status_code == 200]
         refused = [response.headers for response in responses if response.status_code == 429]
 
@@ -76,7 +76,7 @@ def test_requests_pass_quickly_while_the_server_is_down(api, valkey, outage, cap
         assert seconds < 0.8 * SLACK
 
 
-def test_a_wrong_setup_does_not_switch_the_limit_off(api, valkey):
+def test_setup_error_is_raised_instead_of_bypassing_the_limit(api, valkey):
     raw(valkey, "SET", "api:1", "other data")
 
     with pytest.raises(redbolt.SetupError):
@@ -92,7 +92,7 @@ def test_workers_share_both_quotas_of_the_provider(batch, valkey, words, prompts
         for worker in range(WORKERS)
     ]
 
-    answers = in_workers([batch.run_batch(valkey.url, provider, prompts) for prompts in batches])
+    answers = run_in_workers([batch.run_batch(valkey.url, provider, prompts) for prompts in batches])
 
     assert answers == [[prompt.upper() for prompt in prompts] for prompts in batches]
     assert len(provider.served) == WORKERS * prompts_each

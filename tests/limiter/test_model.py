@@ -1,4 +1,4 @@
-"""A `RateLimiter` answers random calls as a plain list of grants does.
+"""Model-based test: a `RateLimiter` handles random calls like a simple list of grants.
 
 The server's clock stands still between the steps. All times are whole hours, so the real time that passes on
 the library's clock makes no difference.
@@ -19,7 +19,7 @@ from tests.support.server_clock import ServerClock
 HOUR = 3600
 CALLS = "calls"
 STEPS = 80
-NODE_TIMEOUT = 500 * HOUR  # a move of the clock must not end a request
+NODE_TIMEOUT = 500 * HOUR  # advancing the clock must not time out a request
 
 
 class Model:
@@ -39,14 +39,16 @@ class Model:
         )
 
     def wait(self, amounts):
-        """The hours until a call fits into all windows."""
+        """Return the hours until a call fits into all windows."""
         return next(hours for hours in range(100) if self.fits(amounts, self.now + hours))
 
     def grant(self, amounts):
         self.grants.append((self.now, amounts))
 
     def windows(self):
-        """Each limit of the calls: its count, what is left, and the hours until its oldest grant leaves."""
+        """Yield for each call limit: its count, the remainder, and the hours until its oldest grant
+        expires.
+        """
         for unit, count, hours in self.limits:
             ends = [then + hours - self.now for then, _ in self.grants if then > self.now - hours]
             if unit == CALLS:
@@ -54,50 +56,48 @@ class Model:
 
 
 class CountingClock(ServerClock):
-    """Also counts the scripts that pass."""
+    """A server clock that also counts script calls."""
 
     scripts = 0
 
-    def _with_clock(self, words):
-        self.scripts += words[0].upper() in (b"EVAL", b"EVALSHA")
-        return super()._with_clock(words)
+    def _with_clock(self, arguments):
+        self.scripts += arguments[0].upper() in (b"EVAL", b"EVALSHA")
+        return super()._with_clock(arguments)
 
 
-class Game:
-    """Makes each step on a limiter and on the model, and compares them."""
+class ModelChecker:
+    """Applies each random step to a limiter and to the model, and compares the results."""
 
     def __init__(self, seed, engine_kind, server, server_clock, clock):
-        self.chance = chance = random.Random(seed)
+        self.rng = rng = random.Random(seed)
         self.server = server
         self.server_clock = server_clock
         self.clock = clock
-        self.seen = Counter()
+        self.outcomes = Counter()
 
-        limits = {CALLS: [(chance.randint(4, 7), 2), (chance.randint(9, 14), 7)][: 1 + seed % 2]}
+        limits = {CALLS: [(rng.randint(4, 7), 2), (rng.randint(9, 14), 7)][: 1 + seed % 2]}
         for quota in ("tokens", "images")[: seed % 3]:
-            limits[quota] = [(chance.randint(40, 60), 3), (chance.randint(90, 120), 9)][
-                : chance.randint(1, 2)
-            ]
+            limits[quota] = [(rng.randint(40, 60), 3), (rng.randint(90, 120), 9)][: rng.randint(1, 2)]
         self.model = Model(limits)
-        self.most = {unit: min(pairs)[0] for unit, pairs in limits.items()}
+        self.max_amounts = {unit: min(pairs)[0] for unit, pairs in limits.items()}
 
         quotas = {unit: [f"{count}/{hours}h" for count, hours in pairs] for unit, pairs in limits.items()}
         arguments = (server_clock.url, "model", *quotas.pop(CALLS))
         options = {"engine": engine_kind, "node_timeout": NODE_TIMEOUT}
-        self.for_threads = redbolt.RateLimiter(*arguments, quotas=quotas, **options)
-        self.for_tasks = redbolt.asyncio.RateLimiter(*arguments, quotas=quotas, **options)
+        self.sync_limiter = redbolt.RateLimiter(*arguments, quotas=quotas, **options)
+        self.async_limiter = redbolt.asyncio.RateLimiter(*arguments, quotas=quotas, **options)
         self.bystander = redbolt.asyncio.RateLimiter(server_clock.url, "bystander", "1/s", **options)
 
-    def any_limiter(self):
-        return self.chance.choice([self.for_threads, self.for_tasks])
+    def random_limiter(self):
+        return self.rng.choice([self.sync_limiter, self.async_limiter])
 
-    def any_amounts(self):
-        """A weight, and a use of most quotas. Some amounts are all that a limit permits."""
-        chance = self.chance
+    def random_amounts(self):
+        """Return a random weight and uses for most quotas. Some amounts equal the whole limit."""
+        rng = self.rng
         return {
-            unit: most if chance.random() < 0.1 else chance.randint(1, most // 2)
-            for unit, most in self.most.items()
-            if unit == CALLS or chance.random() < 0.8
+            unit: max_amount if rng.random() < 0.1 else rng.randint(1, max_amount // 2)
+            for unit, max_amount in self.max_amounts.items()
+            if unit == CALLS or rng.random() < 0.8
         }
 
     @staticmethod
@@ -105,10 +105,10 @@ class Game:
         uses = dict(amounts)
         return {"weight": uses.pop(CALLS), "uses": uses or None}
 
-    def stored(self):
+    def dump_keys(self):
         return {key: self.server.ask("DUMP", key) for key in self.server.ask("KEYS", "*")}
 
-    def move(self, hours):
+    def advance_clock(self, hours):
         self.model.now += hours
         self.server_clock.ms += int(hours * HOUR * 1000)
         self.clock(hours * HOUR)
@@ -126,115 +126,117 @@ class Game:
         assert admission.retry_after == wait * HOUR
         assert ("Retry-After" in admission.headers) == (wait > 0)
 
-        if len(self.most) == 1:
+        if len(self.max_amounts) == 1:
             windows = list(self.model.windows())
             assert admission.remaining == min(left for _, left, _ in windows)
             assert (admission.limit, admission.remaining, admission.reset_after / HOUR) in windows
 
     async def pass_time(self):
-        self.move(self.chance.choice([1, 1, 1, 2, 3, 10]))
+        self.advance_clock(self.rng.choice([1, 1, 1, 2, 3, 10]))
 
     async def acquire(self):
-        amounts = self.any_amounts()
+        amounts = self.random_amounts()
         wait = self.model.wait(amounts)
-        patience = self.chance.choice([{"blocking": False}, {"blocking_timeout": max(0, wait - 0.5) * HOUR}])
-        before = self.stored()
+        wait_options = self.rng.choice([{"blocking": False}, {"blocking_timeout": max(0, wait - 0.5) * HOUR}])
+        before = self.dump_keys()
 
-        admission = await awaited(self.any_limiter().acquire(**self.arguments(amounts), **patience))
+        admission = await awaited(self.random_limiter().acquire(**self.arguments(amounts), **wait_options))
         if wait:
-            assert self.stored() == before
+            assert self.dump_keys() == before
         else:
             self.model.grant(amounts)
         self.check(admission, wait)
-        self.seen["refused" if wait else "granted"] += 1
+        self.outcomes["refused" if wait else "granted"] += 1
 
     async def peek(self):
-        amounts = self.any_amounts()
-        before = self.stored()
+        amounts = self.random_amounts()
+        before = self.dump_keys()
 
-        admission = await awaited(self.any_limiter().peek(**self.arguments(amounts)))
+        admission = await awaited(self.random_limiter().peek(**self.arguments(amounts)))
         self.check(admission, self.model.wait(amounts))
-        assert self.stored() == before
+        assert self.dump_keys() == before
 
     async def reset(self):
-        await awaited(self.any_limiter().reset())
+        await awaited(self.random_limiter().reset())
         self.model.grants.clear()
 
-    async def ask_too_much(self):
-        unit = self.chance.choice([*self.most, "unknown"])
-        amounts = self.any_amounts() | {unit: self.most.get(unit, 0) + 1}
-        before = self.stored()
+    async def acquire_over_limit(self):
+        unit = self.rng.choice([*self.max_amounts, "unknown"])
+        amounts = self.random_amounts() | {unit: self.max_amounts.get(unit, 0) + 1}
+        before = self.dump_keys()
 
         with pytest.raises(ValueError, match="weight" if unit == CALLS else unit):
-            await awaited(self.any_limiter().acquire(**self.arguments(amounts)))
-        assert self.stored() == before
+            await awaited(self.random_limiter().acquire(**self.arguments(amounts)))
+        assert self.dump_keys() == before
 
-    async def wait_in_line(self):
-        """Tasks wait. Those that are not cancelled go in their order, as if the others had never come."""
-        line = []
-        for _ in range(self.chance.randint(1, 5)):
-            amounts = self.any_amounts()
-            line.append((asyncio.create_task(self.for_tasks.acquire(**self.arguments(amounts))), amounts))
+    async def wait_in_queue(self):
+        """Queue some tasks and cancel a few. The rest must be admitted as if only they had queued."""
+        queue = []
+        for _ in range(self.rng.randint(1, 5)):
+            amounts = self.random_amounts()
+            queue.append(
+                (asyncio.create_task(self.async_limiter.acquire(**self.arguments(amounts))), amounts)
+            )
             await self.settle()
 
-        while line:
-            first, amounts = line[0]
+        while queue:
+            first, amounts = queue[0]
             wait = self.model.wait(amounts)
             if not wait:
                 await asyncio.wait([first], timeout=10 * SLACK)
                 assert first.done(), f"a waiter for {amounts} fits, but still waits"
                 assert first.result()
                 self.model.grant(amounts)
-                line.pop(0)
+                queue.pop(0)
                 await self.settle()
                 continue
 
-            assert not any(task.done() for task, _ in line)
-            if self.chance.random() < 0.3:
-                task, _ = line.pop(self.chance.choice([0, self.chance.randrange(len(line))]))
+            assert not any(task.done() for task, _ in queue)
+            if self.rng.random() < 0.3:
+                task, _ = queue.pop(self.rng.choice([0, self.rng.randrange(len(queue))]))
                 task.cancel()
                 await asyncio.wait([task])
                 assert task.cancelled()
-                self.seen["cancelled"] += 1
+                self.outcomes["cancelled"] += 1
             else:
-                self.move(self.chance.choice([1, wait]))
-                self.seen["waited"] += 1
+                self.advance_clock(self.rng.choice([1, wait]))
+                self.outcomes["waited"] += 1
             await self.settle()
 
-    async def play(self):
+    async def run(self):
         odds = {
-            self.acquire: 10, self.peek: 4, self.pass_time: 3, self.wait_in_line: 2, self.ask_too_much: 1,
-            self.reset: 0.5,
+            self.acquire: 10, self.peek: 4, self.pass_time: 3, self.wait_in_queue: 2,
+            self.acquire_over_limit: 1, self.reset: 0.5,
         }  # fmt: skip
         try:
-            for step in self.chance.choices(list(odds), list(odds.values()), k=STEPS):
+            for step in self.rng.choices(list(odds), list(odds.values()), k=STEPS):
                 await step()
         finally:
             await redbolt.asyncio.close()
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_each_answer_is_that_of_the_model(engine_kind, valkey, clock, monkeypatch, seed):
+def test_random_calls_give_the_same_results_as_the_model(engine_kind, valkey, clock, monkeypatch, seed):
     # A waiter that wakes a second late books again, and a stall of the machine must not cause that.
     monkeypatch.setattr("redbolt._limiter.waiting._MAX_LATENESS_NS", HOUR * 10**9)
 
     with CountingClock(valkey) as server_clock, Client(valkey) as server:
-        game = Game(seed, engine_kind, server, server_clock, clock)
-        asyncio.run(game.play())
+        checker = ModelChecker(seed, engine_kind, server, server_clock, clock)
+        asyncio.run(checker.run())
 
-    assert set(game.seen) == {"granted", "refused", "waited", "cancelled"}
+    assert set(checker.outcomes) == {"granted", "refused", "waited", "cancelled"}
 
 
-def test_a_small_call_does_not_pay_for_a_large_one_that_was_cancelled(engine_kind, valkey, clock):
-    async def play(game):
+def test_cancelled_heavy_waiter_uses_no_quota_and_unblocks_the_next(engine_kind, valkey, clock):
+    async def run(checker):
         limiter = redbolt.asyncio.RateLimiter(
-            game.server_clock.url, "sms", "10/h", engine=engine_kind, node_timeout=NODE_TIMEOUT
+            checker.server_clock.url, "sms", "10/h", engine=engine_kind, node_timeout=NODE_TIMEOUT
         )
         assert await limiter.acquire()
         large = asyncio.create_task(limiter.acquire(10))
-        await game.settle()
+        await checker.settle()
         small = asyncio.create_task(limiter.acquire())
-        await game.settle()
+        await checker.settle()
 
         large.cancel()
         admission = await asyncio.wait_for(small, 10 * SLACK)
@@ -242,4 +244,4 @@ def test_a_small_call_does_not_pay_for_a_large_one_that_was_cancelled(engine_kin
         await redbolt.asyncio.close()
 
     with CountingClock(valkey) as server_clock:
-        asyncio.run(play(Game(0, engine_kind, None, server_clock, clock)))
+        asyncio.run(run(ModelChecker(0, engine_kind, None, server_clock, clock)))

@@ -28,20 +28,20 @@ def test_parameters_are_filled_in_and_other_braces_stay(name, expected):
     assert make((), {"user": "ann"}) == expected
 
 
-def test_a_name_without_parameters_needs_no_namer():
+def test_name_without_parameter_fields_is_not_formatted():
     for name in ("login", "{shop}:login", "{{user}}", "{users}", "{", b"login:{user}"):
         assert name_builder(name, login) is None
     assert name_builder("{shop}", dict) is None
 
 
-def test_a_keyword_for_kwargs_is_filled_in_where_it_is_passed():
+def test_field_is_filled_from_kwargs_only_if_the_keyword_is_passed():
     make = name_builder("{shop}:{user}", lambda **kwargs: None)
 
     assert make((), {"user": "ann"}) == "{shop}:ann"
     assert make((), {}) == "{shop}:{user}"
 
 
-def test_an_object_whose_text_is_its_address_is_refused():
+def test_argument_that_formats_as_a_memory_address_is_refused():
     assert name_builder("login:{user.id}", login)((SimpleNamespace(id=7),), {}) == "login:7"
 
     with pytest.raises((TypeError, ValueError), match=r"user\.id"):

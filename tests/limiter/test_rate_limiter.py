@@ -32,9 +32,9 @@ def new_limiter(actors, valkey):
 def book(server_clock):
     """``book(limiter, weight)`` books without sleeping. Returns the booked time in ms; None if refused."""
 
-    def call(limiter, weight=1, patience=None):
-        answer = book_ahead(limiter, {"": weight}, patience)
-        return server_clock.ms + answer.wait_us // 1000 if answer.is_booked else None
+    def call(limiter, weight=1, max_wait=None):
+        reply = book_ahead(limiter, {"": weight}, max_wait)
+        return server_clock.ms + reply.wait_us // 1000 if reply.is_booked else None
 
     return call
 
@@ -57,44 +57,44 @@ def test_a_refusal_says_when_to_try_again_and_uses_up_nothing(new_limiter, valke
 
 
 @each_way
-def test_a_waiter_sleeps_until_its_turn_without_polling(new_limiter, valkey):
+def test_waiter_sleeps_until_its_booked_time_without_polling(new_limiter, valkey):
     limiter = new_limiter("1/100ms")
     started_ns = now_ns()
     limiter.acquire()
     with Monitor(valkey) as monitor:
         assert all(limiter.acquire() for _ in range(3))
         assert now_ns() - started_ns >= 299_000_000
-        requests = [words for words in monitor.seen() if words[0] == "EVALSHA"]
+        requests = [arguments for arguments in monitor.seen() if arguments[0] == "EVALSHA"]
         assert 3 <= len(requests) <= 9  # a waiter that wakes late books again
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_each_booking_is_the_earliest_in_order_that_fits_all_windows(book, server_clock, node, seed):
-    chance, booked = random.Random(seed), []
-    limits = [(chance.randint(4, 8), 60_000), (chance.randint(10, 30), 300_000)]
+    rng, booked = random.Random(seed), []
+    limits = [(rng.randint(4, 8), 60_000), (rng.randint(10, 30), 300_000)]
     limiter = RateLimiter(node.url, "sms", *[(count, ms / 1000) for count, ms in limits], node_timeout=5)
 
     def fits(at, weight):
         return all(
-            weight + sum(one for then, one in booked if then > at - ms) <= count for count, ms in limits
+            weight + sum(amount for then, amount in booked if then > at - ms) <= count for count, ms in limits
         )
 
     for _ in range(300):
-        server_clock.ms += chance.choice([0, 0, 1, 10_000, 58_600, 59_999, 60_000, 100_000])
-        weight, patience = chance.randint(1, 4), chance.choice([None, 0, 60])
+        server_clock.ms += rng.choice([0, 0, 1, 10_000, 58_600, 59_999, 60_000, 100_000])
+        weight, max_wait = rng.randint(1, 4), rng.choice([None, 0, 60])
         first = max(server_clock.ms, *[then for then, _ in booked[-1:]], 0)
         times = sorted({first, *[then + ms for then, _ in booked[-40:] for _, ms in limits]})
         earliest = next(at for at in times if at >= first and fits(at, weight))
         is_too_far = earliest > server_clock.ms + 1500
-        if is_too_far or (patience is not None and earliest - server_clock.ms > 1000 * patience):
-            assert book(limiter, weight, patience) is None
+        if is_too_far or (max_wait is not None and earliest - server_clock.ms > 1000 * max_wait):
+            assert book(limiter, weight, max_wait) is None
         else:
-            assert book(limiter, weight, patience) == earliest
+            assert book(limiter, weight, max_wait) == earliest
             booked.append((earliest, weight))
     assert raw(node, "ZCARD", "sms") < 60
 
 
-def test_a_caller_with_a_shorter_period_makes_nobody_forget(book, server_clock, node):
+def test_limiter_with_a_shorter_period_keeps_the_history_of_a_longer_period(book, server_clock, node):
     hourly = RateLimiter(node.url, "sms", "10/h", node_timeout=5)
     quick = RateLimiter(node.url, "sms", "10/s", node_timeout=5)
     started = book(hourly)
@@ -125,7 +125,7 @@ def test_large_weights_stay_exact(book, server_clock, node):
         assert book(limiter, 10**15 - 1) == started + minute * 60_000
 
 
-def test_the_decorator(valkey):
+def test_limiter_decorates_sync_and_async_functions(valkey):
     for module in redbolt, redbolt.asyncio:
         limiter = module.RateLimiter(valkey.url, module.__name__, "2/h", blocking=False)
 
@@ -156,7 +156,7 @@ def test_a_lost_reply_wastes_a_booking_at_most(new_limiter, valkey):
 
 
 @pytest.mark.parametrize("command", [("SET", "sms", "token"), ("ZADD", "sms", 1, "member")])
-def test_a_key_that_holds_something_else_is_left_alone(new_limiter, valkey, command):
+def test_key_with_other_data_raises_setup_error_and_is_unchanged(new_limiter, valkey, command):
     raw(valkey, *command)
     with pytest.raises(redbolt.SetupError, match="cannot use 'sms'"):
         new_limiter("1/s").acquire()
@@ -174,9 +174,9 @@ def test_a_key_that_holds_something_else_is_left_alone(new_limiter, valkey, comm
     ],
     ids=str,
 )
-def test_spellings_of_a_limit(limit, expected):
-    words = RateLimiter("redis://127.0.0.1:1", "sms", limit).__getstate__()["_limits"]
-    assert [int(word) // 1_000_000 ** (at % 2) for at, word in enumerate(words)] == expected
+def test_common_limit_formats_are_parsed(limit, expected):
+    arguments = RateLimiter("redis://127.0.0.1:1", "sms", limit).__getstate__()["_limits"]
+    assert [int(word) // 1_000_000 ** (at % 2) for at, word in enumerate(arguments)] == expected
 
 
 @pytest.mark.parametrize(

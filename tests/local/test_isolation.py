@@ -1,4 +1,4 @@
-"""`redbolt_isolated` and `isolated_locks` change the whole process, so their suite runs in one of its own."""
+"""`redbolt_isolated` and `isolated_locks` affect the whole process, so their tests run in a subprocess."""
 
 import os
 import shutil
@@ -12,8 +12,8 @@ from redbolt.local import LocalNodes
 
 
 @pytest.mark.slow
-def test_a_suite_with_isolated_locks(engine_kind, tmp_path):
-    shutil.copy(Path(__file__).with_name("shop_suite.py"), tmp_path / "test_shop.py")
+def test_user_suite_with_isolated_locks_passes(engine_kind, tmp_path):
+    shutil.copy(Path(__file__).with_name("isolated_suite.py"), tmp_path / "test_shop.py")
     command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "redbolt.pytest_plugin"]
     with LocalNodes(3) as nodes:
         urls = " ".join(node.url for node in nodes)

@@ -17,7 +17,7 @@ from redbolt.local import LocalNode
 from tests.support.docs import ROOT
 
 
-def test_prometheus(engine_kind: str, valkey: LocalNode) -> None:
+def test_prometheus_exports_lock_metrics(engine_kind: str, valkey: LocalNode) -> None:
     registry = CollectorRegistry()
     stop = redbolt.prometheus.export(registry)
     lock = redbolt.Lock(valkey.url, "order:17", 10, engine=engine_kind)
@@ -27,14 +27,16 @@ def test_prometheus(engine_kind: str, valkey: LocalNode) -> None:
     assert registry.get_sample_value("redbolt_wait_seconds_count", labels) == 1
     assert registry.get_sample_value("redbolt_hold_seconds_count", labels) == 1
     assert registry.get_sample_value("redbolt_refused_total", labels) == 1
-    assert registry.get_sample_value("redbolt_lost_total", labels) == 0  # there before the first loss
+    assert registry.get_sample_value("redbolt_lost_total", labels) == 0  # exported before the first loss
     stop()
     assert list(registry.collect()) == []
-    redbolt.prometheus.export(registry)()  # again, without a clash of names
+    redbolt.prometheus.export(registry)()  # a second export causes no name clash
 
 
-def test_names_that_users_type(engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are not kept without a limit."""
+def test_default_grouping_limits_the_number_of_metric_labels(
+    engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Lock names may come from user input, so the number of labels must be bounded."""
     monkeypatch.setattr(monitoring, "_MAX_GROUPS", 3)
     registry, own = CollectorRegistry(), CollectorRegistry()
     stops = [redbolt.prometheus.export(registry), redbolt.prometheus.export(own, lambda name: name)]
@@ -52,11 +54,11 @@ def test_names_that_users_type(engine_kind: str, valkey: LocalNode, monkeypatch:
     }
     assert found[registry] == {"alice": 1, "bob": 2, 'c"\n': 1, "...": 2}
     assert len(found[own]) == 5
-    for stop in stops * 2:  # the second time does nothing
+    for stop in stops * 2:  # stopping twice is harmless
         stop()
 
 
-def test_dashboard_asks_for_metrics_that_exist() -> None:
+def test_dashboard_queries_only_exported_metrics() -> None:
     registry = CollectorRegistry()
     stop = redbolt.prometheus.export(registry)
     exported = {
@@ -65,12 +67,12 @@ def test_dashboard_asks_for_metrics_that_exist() -> None:
         for suffix in (["_count", "_bucket"] if metric.type == "histogram" else ["_total"])
     }
     stop()  # observers of a whole process would change what later tests see
-    asked = set(re.findall(r"\bredbolt_\w+", (ROOT / "examples" / "grafana.json").read_text()))
-    assert len(asked) == 9
-    assert asked <= exported
+    queried = set(re.findall(r"\bredbolt_\w+", (ROOT / "examples" / "grafana.json").read_text()))
+    assert len(queried) == 9
+    assert queried <= exported
 
 
-def test_opentelemetry(engine_kind: str, valkey: LocalNode) -> None:
+def test_opentelemetry_exports_lock_metrics(engine_kind: str, valkey: LocalNode) -> None:
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader], shutdown_on_exit=False)
     stop = redbolt.opentelemetry.export(provider)
@@ -85,5 +87,5 @@ def test_opentelemetry(engine_kind: str, valkey: LocalNode) -> None:
     }
     assert dict(found["redbolt.wait"].attributes) == {"lock": "order:*", "type": "Lock"}
     assert found["redbolt.hold"].count == 1
-    assert found["redbolt.lost"].value == 0  # there before the first loss
+    assert found["redbolt.lost"].value == 0  # exported before the first loss
     provider.shutdown()

@@ -26,7 +26,7 @@ def sell(url: str, engine_kind: str) -> None:
         shop.set("chairs", left - 1)
 
 
-def lines(function: Any, *texts: str) -> list[int]:
+def line_numbers(function: Any, *texts: str) -> list[int]:
     """The numbers of the lines with these texts."""
     import inspect
 
@@ -34,16 +34,18 @@ def lines(function: Any, *texts: str) -> list[int]:
     return [first + next(at for at, line in enumerate(source) if text in line) for text in texts]
 
 
-def test_a_write_without_the_lock_is_found(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_losses_reports_a_write_after_the_loss(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     with pytest.raises(AssertionError) as caught:
         lock_losses(lambda: sell(valkey.url, engine_kind))
-    read, write = lines(sell, "shop.get", "shop.set")
+    read, write = line_numbers(sell, "shop.get", "shop.set")
     here = __file__.rpartition("/")[2]
     found = re.findall(r"lost at (\S+): (\S+) wrote without the lock \((.*)\)", str(caught.value))
     assert found == [(f"{here}:{line}", f"{here}:{write}", "SET chairs") for line in (read, write)]
 
 
-def test_transactions_are_safe(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_losses_accepts_writes_in_a_transaction(
+    lock_losses, engine_kind: str, valkey: LocalNode
+) -> None:
     def sell() -> None:
         with redbolt.Lock(valkey.url, "lock:chairs", 10, engine=engine_kind).transaction("chairs") as tx:
             left = int(tx["chairs"] or 5)
@@ -52,7 +54,7 @@ def test_transactions_are_safe(lock_losses, engine_kind: str, valkey: LocalNode)
     lock_losses(sell)
 
 
-def test_functions_that_write_elsewhere(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_losses_checks_custom_write_functions(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
     class Order:
         def save(self) -> None:
             """Write into a database."""
@@ -65,11 +67,14 @@ def test_functions_that_write_elsewhere(lock_losses, engine_kind: str, valkey: L
 
     with pytest.raises(AssertionError, match=r"\(save\)") as caught:
         lock_losses(ship, writes=[(Order, "save")])
-    assert str(caught.value).count("lost at") == 1  # only the last line: the one before has looked
+    # Only at the last line: `lock.held` catches earlier losses.
+    assert str(caught.value).count("lost at") == 1
     lock_losses(ship)
 
 
-def test_tasks_and_pipelines(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_losses_detects_pipeline_writes_in_tasks(
+    lock_losses, engine_kind: str, valkey: LocalNode
+) -> None:
     async def sell() -> None:
         async with (
             redis.asyncio.Redis.from_url(valkey.url) as shop,
@@ -84,30 +89,34 @@ def test_tasks_and_pipelines(lock_losses, engine_kind: str, valkey: LocalNode) -
         lock_losses(sell)
 
 
-def test_locks_that_are_acquired_in_other_ways(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
+def test_lock_losses_covers_multi_locks_and_acquires_in_wait_for(
+    lock_losses, engine_kind: str, valkey: LocalNode
+) -> None:
     def write() -> None:
         with redis.Redis.from_url(valkey.url) as shop:
             shop.set("total", 17)
 
-    def together() -> None:
+    def with_multi_lock() -> None:
         locks = [redbolt.Lock(valkey.url, name, 10, engine=engine_kind) for name in ("a", "b")]
         with redbolt.MultiLock(*locks):
             write()
 
-    async def with_a_limit() -> None:
+    async def with_wait_for() -> None:
         lock = redbolt.asyncio.Lock(valkey.url, "a", 10, engine=engine_kind)
         await asyncio.wait_for(lock.acquire(), 10 * SLACK)
         write()
         await lock.release()
         await redbolt.asyncio.close()
 
-    for code in (together, with_a_limit):
+    for code in (with_multi_lock, with_wait_for):
         with pytest.raises(AssertionError, match=r"\(SET total\)"):
             lock_losses(code)
 
 
-def test_code_that_does_not_do_the_same_again(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
-    """Nothing can be said about it: here the job has run already when the lock is to be lost."""
+def test_lock_losses_fails_for_code_that_is_not_repeatable(
+    lock_losses, engine_kind: str, valkey: LocalNode
+) -> None:
+    """Such code cannot be checked: here, the job is skipped in the run that should lose the lock."""
 
     @redbolt.once(valkey.url, "report", "24h", engine=engine_kind)
     def report() -> None:
@@ -118,28 +127,32 @@ def test_code_that_does_not_do_the_same_again(lock_losses, engine_kind: str, val
         lock_losses(report)
 
 
-def test_documents_and_groups(lock_losses, engine_kind: str, valkey: LocalNode) -> None:
-    """The server of the test may not know the command, which is written all the same."""
+def test_lock_losses_detects_json_and_stream_group_writes(
+    lock_losses, engine_kind: str, valkey: LocalNode
+) -> None:
+    """The command counts as a write even if the test server does not know it."""
     for command in ("JSON.SET order $ 1", "XGROUP SETID orders ship 0"):
 
-        def write(words: str = command) -> None:
+        def write(command_line: str = command) -> None:
             with (
                 redis.Redis.from_url(valkey.url) as shop,
                 redbolt.Lock(valkey.url, "order", 10, engine=engine_kind),
             ):
                 with suppress(redis.ResponseError):
-                    shop.execute_command(*words.split())
+                    shop.execute_command(*command_line.split())
 
         with pytest.raises(AssertionError, match="wrote without the lock"):
             lock_losses(write)
 
 
-def test_code_without_a_lock(lock_losses) -> None:
+def test_lock_losses_fails_if_the_code_holds_no_lock(lock_losses) -> None:
     with pytest.raises(AssertionError, match="no line of code ran while a lock was held"):
         lock_losses(lambda: None)
 
 
-def test_redis_py_outside_the_folders_of_the_interpreter(lock_losses, valkey: LocalNode, monkeypatch) -> None:
+def test_lock_losses_skips_redis_py_lines_outside_site_packages(
+    lock_losses, valkey: LocalNode, monkeypatch
+) -> None:
     monkeypatch.setattr("redbolt._lock_losses._LIBRARY_PATHS", (sysconfig.get_path("stdlib"),))
 
     def read() -> None:
@@ -153,7 +166,7 @@ def test_redis_py_outside_the_folders_of_the_interpreter(lock_losses, valkey: Lo
 
 
 @pytest.mark.parametrize("caught", [(), (Exception,)], ids=["raises", "catches"])
-def test_a_lock_that_cannot_be_taken_away_fails_the_test(lock_losses, redbolt_node, caught):
+def test_lock_losses_fails_if_the_lock_cannot_be_removed(lock_losses, redbolt_node, caught):
     runs = []
 
     def ship():
@@ -170,7 +183,7 @@ def test_a_lock_that_cannot_be_taken_away_fails_the_test(lock_losses, redbolt_no
         lock_losses(ship)
 
 
-def test_a_lock_that_the_server_has_dropped_counts_as_taken_away(lock_losses, valkey):
+def test_lock_losses_treats_an_already_deleted_key_as_lost(lock_losses, valkey):
     def sell_after_a_flush():
         with redis.Redis.from_url(valkey.url) as shop, suppress(redbolt.LockLost):
             lock = redbolt.Lock(valkey.url, "lock:chairs", 10)

@@ -39,7 +39,7 @@ def events() -> Iterator[list[Event]]:
 
 
 @pytest.mark.timing
-def test_what_is_reported(actors: Actors, events: list[Event]) -> None:
+def test_observer_gets_acquired_refused_released_and_lost_events(actors: Actors, events: list[Event]) -> None:
     lock, one, two = actors.lock("Lock", name="order:17"), actors.new(), actors.new()
     one.do(lock.acquire)
     assert not two.do(lambda: lock.acquire(blocking_timeout=0.1))
@@ -60,14 +60,16 @@ def test_what_is_reported(actors: Actors, events: list[Event]) -> None:
     assert events[-1].what == "lost"
 
 
-def test_inner_acquires_do_not_count_as_releases(actors: Actors, events: list[Event]) -> None:
+def test_reentrant_lock_reports_each_acquire_but_only_the_final_release(
+    actors: Actors, events: list[Event]
+) -> None:
     lock, one = actors.lock("ReentrantLock"), actors.new()
     for call in (lock.acquire, lock.acquire, lock.release, lock.release):
         one.do(call)
     assert [event.what for event in events] == ["acquired", "acquired", "released"]
 
 
-def test_transactions(actors: Actors, events: list[Event]) -> None:
+def test_transaction_reports_acquired_and_released(actors: Actors, events: list[Event]) -> None:
     lock, one = actors.lock("Lock"), actors.new()
 
     def in_thread() -> None:
@@ -83,8 +85,8 @@ def test_transactions(actors: Actors, events: list[Event]) -> None:
     assert [event.what for event in events] == ["acquired", "released"] * 2
 
 
-def test_a_transaction_that_is_entered_again(actors: Actors, events: list[Event]) -> None:
-    """That is an error, and the transaction goes on."""
+def test_entering_an_observed_transaction_twice_raises(actors: Actors, events: list[Event]) -> None:
+    """The transaction continues after the error, and commits."""
     lock, one = actors.lock("Lock"), actors.new()
 
     def in_thread() -> None:
@@ -103,10 +105,10 @@ def test_a_transaction_that_is_entered_again(actors: Actors, events: list[Event]
     assert actors.ask("GET", "stock") == b"1"
 
 
-def test_how_long_a_lock_was_held(
+def test_released_event_reports_the_total_hold_time(
     actors: Actors, events: list[Event], clock: Callable[[float], None]
 ) -> None:
-    """From the first acquire to the last release, whatever happened between them."""
+    """The time runs from the first acquire to the last release, whatever happens in between."""
     lock, one = actors.lock("ReentrantLock", 1000), actors.new()
     if actors.api == "threads":
         one.do(lock.acquire)
@@ -121,8 +123,8 @@ def test_how_long_a_lock_was_held(
     assert events[-1].seconds >= 200
 
 
-def test_a_transaction_that_does_not_get_the_lock(actors: Actors, events: list[Event]) -> None:
-    """It is refused: the server answers."""
+def test_transaction_timeout_is_reported_as_refused(actors: Actors, events: list[Event]) -> None:
+    """The event is "refused" and not "failed", because the server replies."""
     lock, one, two = actors.lock("Lock"), actors.new(), actors.new()
     one.do(lock.acquire)
 
@@ -140,18 +142,18 @@ def test_a_transaction_that_does_not_get_the_lock(actors: Actors, events: list[E
     assert [event.what for event in events] == ["acquired", "refused", "released"]
 
 
-def test_locks_that_are_acquired_together(actors: Actors, events: list[Event]) -> None:
+def test_multi_lock_reports_events_for_each_member(actors: Actors, events: list[Event]) -> None:
     module, one = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new()
-    both = module.MultiLock(actors.lock("Lock", name="a"), actors.lock("Lock", name="b"))
-    one.do(both.acquire)
-    one.do(both.release)
+    multi_lock = module.MultiLock(actors.lock("Lock", name="a"), actors.lock("Lock", name="b"))
+    one.do(multi_lock.acquire)
+    one.do(multi_lock.release)
     reported = [(event.what, event.name) for event in events]
     assert reported[:2] == [("acquired", "a"), ("acquired", "b")]
     assert sorted(reported[2:]) == [("released", "a"), ("released", "b")]
-    one.do(both.acquire)
+    one.do(multi_lock.acquire)
     raw(actors.server, "DEL", "a", "b")
     with pytest.raises(LockLost):
-        one.do(both.release)
+        one.do(multi_lock.release)
     assert [event.what for event in events[6:]] == ["lost", "lost"]
 
 
@@ -167,74 +169,78 @@ def run_block(actors: Actors, actor: Actor, block: Any, body: Callable[[Any], An
     actor.do(in_thread if actors.api == "threads" else in_task)
 
 
-FORMS = ("block", "transaction", "update", "multi transaction", "multi update")
+USAGES = ("block", "transaction", "update", "multi transaction", "multi update")
 
 
 @pytest.fixture
 def name() -> str:
-    """One that no object of an earlier test uses, so that a block can be fast."""
+    """A lock name that no earlier test uses, so that a block can take the fast path."""
     return f"a:{uuid4()}"
 
 
-def run_form(actors: Actors, form: str, name: str, body: Callable[[], Any] = list) -> None:
-    """Run ``body`` under a new object for the lock, without waiting for it."""
+def run_usage(actors: Actors, usage: str, name: str, body: Callable[[], Any] = list) -> None:
+    """Run ``body`` under a new, non-blocking lock object."""
     lock, actor = actors.lock("Lock", name=name, blocking=False), actors.new()
 
     def write(tx: Any) -> None:
         body()
         tx["stock"] = 1
 
-    if form.startswith("multi"):
+    if usage.startswith("multi"):
         module = redbolt if actors.api == "threads" else redbolt.asyncio
         lock = module.MultiLock(lock, actors.lock("Lock", name="b"), blocking=False)
-    if form == "block":
+    if usage == "block":
         run_block(actors, actor, lock, lambda _: body())
-    elif form.endswith("transaction"):
+    elif usage.endswith("transaction"):
         run_block(actors, actor, lock.transaction("stock"), write)
     else:
         actor.do(lambda: lock.update(write, "stock"))
 
 
-@pytest.mark.parametrize("form", FORMS)
-def test_each_form_reports_each_outcome_once(
-    actors: Actors, events: list[Event], form: str, name: str
+@pytest.mark.parametrize("usage", USAGES)
+def test_blocks_transactions_and_updates_report_each_outcome_once(
+    actors: Actors, events: list[Event], usage: str, name: str
 ) -> None:
-    run_form(actors, form, name)
-    assert len(events) == (4 if form.startswith("multi") else 2)
+    run_usage(actors, usage, name)
+    assert len(events) == (4 if usage.startswith("multi") else 2)
     with pytest.raises(LockLost):
-        run_form(actors, form, name, lambda: actors.ask("SET", name, "somebody else's"))
+        run_usage(actors, usage, name, lambda: actors.ask("SET", name, "somebody else's"))
     with pytest.raises(redbolt.LockTimeout):
-        run_form(actors, form, name)
+        run_usage(actors, usage, name)
     seen = [event.what for event in events if event.name == name]
     assert seen == ["acquired", "released", "acquired", "lost", "refused"]
     assert all(0 < event.seconds < 600 for event in events)
 
 
-@pytest.mark.parametrize("form", FORMS[1:])
-def test_data_that_cannot_be_read(actors: Actors, events: list[Event], form: str, name: str) -> None:
+@pytest.mark.parametrize("usage", USAGES[1:])
+def test_transaction_with_a_failed_read_reports_acquired_and_released(
+    actors: Actors, events: list[Event], usage: str, name: str
+) -> None:
     actors.ask("LPUSH", "stock", "chair")
     with pytest.raises(redbolt.TransactionError):
-        run_form(actors, form, name)
+        run_usage(actors, usage, name)
     assert [event.what for event in events if event.name == name] == ["acquired", "released"]
 
 
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("usage", USAGES)
 @pytest.mark.parametrize("what", ["acquired", "released"])
-def test_each_form_frees_the_lock_if_its_observer_is_interrupted(
-    actors: Actors, events: list[Event], form: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
+def test_blocks_transactions_and_updates_release_if_an_observer_is_interrupted(
+    actors: Actors, events: list[Event], usage: str, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbolt._base.events.is_interrupt", lambda error: True)
     stop = observe(lambda event: event.what == what and 1 // 0)
     try:
         with pytest.raises(ZeroDivisionError):
-            run_form(actors, form, name)
+            run_usage(actors, usage, name)
     finally:
         stop()
     eventually(lambda: not actors.ask("EXISTS", name, "b"))
     assert not is_held_by_anybody(events[0].lock)
 
 
-def test_each_update_of_a_batch(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:
+def test_each_update_in_a_batch_reports_its_own_events(
+    engine_kind: str, valkey: LocalNode, events: list[Event]
+) -> None:
     locks = [redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind) for _ in range(8)]
 
     def write(tx: Any) -> object:
@@ -249,7 +255,9 @@ def test_each_update_of_a_batch(engine_kind: str, valkey: LocalNode, events: lis
         assert [event.what for event in events if event.lock is lock] == ["acquired", "released"]
 
 
-def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:
+def test_methods_bound_before_statistics_were_enabled_are_counted(
+    actors: Actors, fresh_statistics: None
+) -> None:
     lock, one = actors.lock("Lock"), actors.new()
     acquire, release = lock.acquire, lock.release
     redbolt.stats()
@@ -259,8 +267,8 @@ def test_methods_that_were_bound_before(actors: Actors, counting: None) -> None:
     assert lock.acquire == acquire
 
 
-def test_locks_of_valkey_clients(engine_kind: str, valkey: LocalNode) -> None:
-    """Also if they were used before somebody observes."""
+def test_lock_on_a_valkey_client_reports_events(engine_kind: str, valkey: LocalNode) -> None:
+    """The lock reports events even if it was first used before an observer was registered."""
     seen: list[str] = []
     with Valkey.from_url(valkey.url) as client:
         lock = redbolt.Lock(client, "name", 10, engine=engine_kind)
@@ -276,7 +284,9 @@ def test_locks_of_valkey_clients(engine_kind: str, valkey: LocalNode) -> None:
 
 
 @pytest.mark.timing
-def test_renewals_and_faults_of_nodes(engine_kind: str, valkeys: LocalNodes, events: list[Event]) -> None:
+def test_events_report_renewal_counts_and_node_faults(
+    engine_kind: str, valkeys: LocalNodes, events: list[Event]
+) -> None:
     lock = redbolt.RedLock(
         [node.url for node in valkeys],
         "name",
@@ -302,7 +312,7 @@ def test_renewals_and_faults_of_nodes(engine_kind: str, valkeys: LocalNodes, eve
         assert any(address in node for event in events for node in event.faults)
 
 
-def test_servers_that_are_gone(engine_kind: str, events: list[Event]) -> None:
+def test_unreachable_server_is_reported_as_a_failed_event(engine_kind: str, events: list[Event]) -> None:
     with LocalNodes(1) as nodes:
         url = nodes[0].url
     with pytest.raises(redbolt.NodesUnavailable):
@@ -311,7 +321,7 @@ def test_servers_that_are_gone(engine_kind: str, events: list[Event]) -> None:
     assert events[0].faults
 
 
-def test_an_observer_that_fails_is_no_harm(
+def test_observer_exception_is_logged_and_does_not_affect_the_lock(
     engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture, events: list[Event]
 ) -> None:
     stop = observe(lambda event: 1 // 0)
@@ -357,21 +367,21 @@ def is_interrupted(actors: Actors, actor: Actor, call: Callable[[], Any]) -> boo
     return bool(actor.do(in_thread if actors.api == "threads" else in_task))
 
 
-def test_an_interrupted_observer_does_not_keep_the_lock(actors: Actors, interrupts: list[str]) -> None:
-    """Its caller does not learn that it has the lock."""
-    module, one, two = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new(), actors.new()
-    lock = actors.lock("Lock")
-    for taken in (lock, module.MultiLock(lock, actors.lock("Lock", name="another"))):
-        interrupts.append("acquired")
-        assert is_interrupted(actors, one, taken.acquire)
-        assert not one.do(lambda: lock.held)
-        assert two.do(lambda taken=taken: taken.acquire(blocking_timeout=5))
-        two.do(taken.release)
-
-
-def test_an_interrupted_observer_does_not_count_a_reentrant_lock(
+def test_lock_is_released_if_the_acquired_observer_is_interrupted(
     actors: Actors, interrupts: list[str]
 ) -> None:
+    """The caller never learns that it acquired the lock, so it would not release it."""
+    module, one, two = redbolt if actors.api == "threads" else redbolt.asyncio, actors.new(), actors.new()
+    lock = actors.lock("Lock")
+    for target in (lock, module.MultiLock(lock, actors.lock("Lock", name="another"))):
+        interrupts.append("acquired")
+        assert is_interrupted(actors, one, target.acquire)
+        assert not one.do(lambda: lock.held)
+        assert two.do(lambda target=target: target.acquire(blocking_timeout=5))
+        two.do(target.release)
+
+
+def test_reentry_is_undone_if_its_observer_is_interrupted(actors: Actors, interrupts: list[str]) -> None:
     lock, one = actors.lock("ReentrantLock"), actors.new()
     one.do(lock.acquire)
     interrupts.append("acquired")
@@ -381,8 +391,10 @@ def test_an_interrupted_observer_does_not_count_a_reentrant_lock(
     actors.free()
 
 
-def test_a_signal_handler_that_raises_while_an_observer_runs(engine_kind: str, valkey: LocalNode) -> None:
-    """As that of Celery's soft time limit does. Its exception is not the observer's."""
+def test_signal_handler_exception_inside_an_observer_reaches_the_caller(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    """Celery's soft time limit raises like this. The exception must not be treated as an observer error."""
 
     def handler(number: int, frame: object) -> None:
         raise TimeoutError("the task takes too long")
@@ -402,7 +414,7 @@ def test_a_signal_handler_that_raises_while_an_observer_runs(engine_kind: str, v
 
 
 @pytest.fixture
-def counting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def fresh_statistics(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(monitoring, "_collectors", [])
     yield
     for kind in ("observers", "call_observers", "wait_observers"):
@@ -410,8 +422,10 @@ def counting(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     _events.has_observers = False
 
 
-def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, events: list[Event]) -> None:
-    """It is not called because of itself."""
+def test_lock_used_inside_an_observer_emits_no_events(
+    engine_kind: str, valkey: LocalNode, events: list[Event]
+) -> None:
+    """The observer is not called recursively."""
 
     def write(event: Event) -> None:
         with redbolt.Lock(valkey.url, "log", 10, engine=engine_kind):
@@ -426,7 +440,7 @@ def test_an_observer_that_uses_a_lock(engine_kind: str, valkey: LocalNode, event
 
 
 def test_statistics_count_events_in_total_and_by_group(
-    engine_kind: str, valkey: LocalNode, counting: None
+    engine_kind: str, valkey: LocalNode, fresh_statistics: None
 ) -> None:
     before = redbolt.stats()
     assert (before.acquired, before.groups) == (0, {})
@@ -444,8 +458,10 @@ def test_statistics_count_events_in_total_and_by_group(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_statistics_of_a_child_process(engine_kind: str, valkey: LocalNode, counting: None) -> None:
-    """It begins with zeros, and does not wait for a thread that it does not have."""
+def test_forked_child_starts_with_empty_statistics(
+    engine_kind: str, valkey: LocalNode, fresh_statistics: None
+) -> None:
+    """The child must not wait for the collector's mutex, which a thread of the parent held at the fork."""
     redbolt.stats()
     with redbolt.Lock(valkey.url, "name", 10, engine=engine_kind):
         pass
@@ -474,8 +490,8 @@ def test_statistics_of_a_child_process(engine_kind: str, valkey: LocalNode, coun
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3
 
 
-def test_a_signal_handler_that_uses_a_lock_while_one_is_counted(
-    engine_kind: str, valkey: LocalNode, counting: None
+def test_using_a_lock_while_statistics_are_being_updated_does_not_deadlock(
+    engine_kind: str, valkey: LocalNode, fresh_statistics: None
 ) -> None:
     redbolt.stats()
 
@@ -489,17 +505,17 @@ def test_a_signal_handler_that_uses_a_lock_while_one_is_counted(
     assert not thread.is_alive()
 
 
-def test_two_first_calls_at_once(
-    engine_kind: str, valkey: LocalNode, counting: None, monkeypatch: pytest.MonkeyPatch
+def test_concurrent_first_stats_calls_count_each_event_once(
+    engine_kind: str, valkey: LocalNode, fresh_statistics: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They count everything once."""
-    both = threading.Barrier(2)
+    """Only one collector may be registered."""
+    barrier = threading.Barrier(2)
 
     class Collector(monitoring._Collector):
         def __init__(self) -> None:
             super().__init__()
             with suppress(threading.BrokenBarrierError):
-                both.wait(0.2)
+                barrier.wait(0.2)
 
     monkeypatch.setattr(monitoring, "_Collector", Collector)
     threads = [threading.Thread(target=redbolt.stats) for _ in range(2)]

@@ -23,7 +23,7 @@ import redbolt.prometheus
 import redbolt.sql
 from redbolt._base import events
 from tests.compat.conftest import library, side, way  # noqa: F401
-from tests.monitoring.test_monitoring import counting  # noqa: F401
+from tests.monitoring.test_monitoring import fresh_statistics  # noqa: F401
 from tests.sql.conftest import database  # noqa: F401
 from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
@@ -43,7 +43,7 @@ class Traces:
     def spans(self):
         return [span for span in self._spans.get_finished_spans() if span.kind is SpanKind.CLIENT]
 
-    def told(self):
+    def outcomes(self):
         return [
             (span.name, span.attributes["redbolt.outcome"], span.attributes.get("error.type"))
             for span in self.spans
@@ -52,20 +52,20 @@ class Traces:
 
 @pytest.fixture
 def traces():
-    with closing(Traces()) as made:
-        yield made
+    with closing(Traces()) as recorder:
+        yield recorder
 
 
-def test_an_acquire_is_a_span_below_the_callers(traces, valkey, engine_kind):
+def test_acquire_span_is_a_child_of_the_callers_span(traces, valkey, engine_kind):
     async def in_task():
         with traces.tracer.start_as_current_span("task") as parent:
             async with redbolt.asyncio.Lock(valkey.url, "order:17", engine=engine_kind):
                 return parent
 
-    with traces.tracer.start_as_current_span("thread") as of_thread:
+    with traces.tracer.start_as_current_span("thread") as thread_span:
         with redbolt.Lock(f"{valkey.url}/2", "order:17", engine=engine_kind):
             pass
-    parents = of_thread, asyncio.run(in_task())
+    parents = thread_span, asyncio.run(in_task())
 
     assert [span.parent.span_id for span in traces.spans] == [each.context.span_id for each in parents]
     span = traces.spans[0]
@@ -92,7 +92,7 @@ def test_refusals_losses_and_errors_are_in_the_trace_without_the_name(traces, ac
     with pytest.raises(redbolt.NodesUnavailable):
         lock.acquire(blocking=False)
 
-    assert traces.told() == [
+    assert traces.outcomes() == [
         ("acquire order:*", "acquired", None),
         ("release order:*", "lost", "LockLost"),
         ("acquire order:*", "refused", None),
@@ -102,7 +102,7 @@ def test_refusals_losses_and_errors_are_in_the_trace_without_the_name(traces, ac
     assert not any("order:17" in span.to_json() for span in traces.spans)
 
 
-def test_a_cancelled_wait_is_a_span_and_names_come_on_request(valkey, engine_kind):
+def test_cancelled_wait_is_traced_and_names_true_adds_the_lock_name(valkey, engine_kind):
     raw(valkey, "SET", "order:17", "taken")
     lock = redbolt.asyncio.Lock(valkey.url, "order:17", engine=engine_kind)
 
@@ -111,7 +111,7 @@ def test_a_cancelled_wait_is_a_span_and_names_come_on_request(valkey, engine_kin
 
     with closing(Traces(names=True)) as traces, pytest.raises(TimeoutError):
         asyncio.run(main())
-    assert traces.told() == [("acquire order:*", "interrupted", "CancelledError")]
+    assert traces.outcomes() == [("acquire order:*", "interrupted", "CancelledError")]
     assert traces.spans[0].attributes["redbolt.name"] == "order:17"
     assert (events.observers, events.span_observers, events.has_observers) == ((), (), False)
 
@@ -122,7 +122,7 @@ def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
     with pytest.raises(redbolt.OutOfStock):
         stock.take({"chair": 1})
     assert actors.classes.RateLimiter(valkey.url, "user:7", "1/h", engine=actors.engine_kind).acquire()
-    assert traces.told() == [("take stock:*", "out_of_stock", "OutOfStock"), (mock.ANY, "done", None)]
+    assert traces.outcomes() == [("take stock:*", "out_of_stock", "OutOfStock"), (mock.ANY, "done", None)]
     assert "user:7" not in traces.spans[1].to_json()
 
 
@@ -141,7 +141,7 @@ def test_no_span_shows_the_key_of_a_limiter(actors, valkey, options):
 
 
 @pytest.mark.parametrize("names", [False, True])
-def test_limiters_do_not_use_up_the_groups_of_spans(valkey, monkeypatch, names):
+def test_limiters_do_not_count_toward_the_span_group_limit(valkey, monkeypatch, names):
     monkeypatch.setattr("redbolt.monitoring._MAX_GROUPS", 1)
     with closing(Traces(names=names)) as traces:
         with redbolt.RateLimiter(valkey.url, "login:ann", "1/h"), redbolt.Lock(valkey.url, "order:17"):
@@ -150,15 +150,15 @@ def test_limiters_do_not_use_up_the_groups_of_spans(valkey, monkeypatch, names):
     assert ("login:ann" in traces.spans[0].to_json()) == names
 
 
-def test_a_program_that_shows_names_can_group_its_limiters(valkey):
+def test_custom_grouping_applies_to_limiter_spans_with_names_true(valkey):
     with closing(Traces(names=True, group=lambda name: name.partition(":")[0])) as traces:
         redbolt.RateLimiter(valkey.url, "login:ann", "1/h").acquire()
-    assert traces.told() == [("acquire login", "done", None)]
+    assert traces.outcomes() == [("acquire login", "done", None)]
 
 
 @pytest.mark.gate
-@pytest.mark.usefixtures("counting")
-def test_a_lock_on_a_database_has_spans_and_waiters(traces, database, background):  # noqa: F811
+@pytest.mark.usefixtures("fresh_statistics")
+def test_sql_lock_reports_spans_and_the_waiter_count(traces, database, background):  # noqa: F811
     redbolt.stats()
     with redbolt.sql.Lock(database.url, "job"):
         waiting = background.submit(
@@ -170,7 +170,7 @@ def test_a_lock_on_a_database_has_spans_and_waiters(traces, database, background
     assert {span.attributes["db.system.name"] for span in traces.spans} == {database.kind}
 
 
-@pytest.mark.usefixtures("counting")
+@pytest.mark.usefixtures("fresh_statistics")
 @pytest.mark.parametrize("sender", ["engine", "client"])
 def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, background, sender):  # noqa: F811
     redbolt.stats()
@@ -193,7 +193,7 @@ def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, back
 
     now = redbolt.stats()
     assert (now.acquired, now.refused, now.released, now.lost, now.failed, now.waiting) == (2, 1, 1, 1, 1, 0)
-    assert [outcome for _, outcome, _ in traces.told()] == [
+    assert [outcome for _, outcome, _ in traces.outcomes()] == [
         "refused",
         "acquired",
         "acquired",
@@ -203,7 +203,7 @@ def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, back
 
 
 @each_way
-@pytest.mark.usefixtures("counting")
+@pytest.mark.usefixtures("fresh_statistics")
 @pytest.mark.parametrize("kind", ["Lock", "FairLock"])
 def test_a_gauge_shows_the_waiters(actors, valkey, background, kind):
     registry, reader = CollectorRegistry(), InMemoryMetricReader()
@@ -231,7 +231,7 @@ def test_a_gauge_shows_the_waiters(actors, valkey, background, kind):
         stop()
 
 
-def test_the_recipe_for_sentry(valkey, engine_kind, monkeypatch):
+def test_sentry_recipe_records_lock_events_as_child_spans(valkey, engine_kind, monkeypatch):
     monkeypatch.setattr(events, "observers", ())  # the recipe keeps its observer
     monkeypatch.setattr(events, "has_observers", False)
     [recipe] = [block for block in blocks("docs/monitoring.md") if "sentry_sdk" in block.code]
@@ -244,7 +244,7 @@ def test_the_recipe_for_sentry(valkey, engine_kind, monkeypatch):
         traces_sample_rate=1,
         before_send_span=lambda span, hint: sent.append(span) or span,
     )
-    monkeypatch.setattr(client.span_batcher, "add", lambda span: None)  # it would start a thread
+    monkeypatch.setattr(client.span_batcher, "add", lambda span: None)  # the batcher would start a thread
     with sentry_sdk.new_scope() as scope:
         scope.set_client(client)
         with sentry_sdk.start_span(name="buy") as request, pytest.raises(redbolt.LockLost):

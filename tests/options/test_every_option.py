@@ -1,4 +1,4 @@
-"""Whatever redbolt accepts has its effect, or redbolt says that it has none.
+"""Every accepted option takes effect, or redbolt reports that it has none.
 
 The options are read from the signatures of the public classes, factory methods and decorators. Each is given
 in each way. It has to change the settings that the object acts on, be refused, or be named in a warning,
@@ -15,10 +15,17 @@ import pytest
 
 import redbolt
 from redbolt._base.log import warn_once
-from tests.options.makers import MODULES, Made, makers, parameters_of, public_callables, takes_server
+from tests.options.entry_points import (
+    MODULES,
+    CallResult,
+    find_entry_points,
+    parameters_of,
+    public_callables,
+    takes_server,
+)
 
-MAKERS = list(makers())
-OPTIONS = sorted({option for maker in MAKERS for option in maker.options})
+ENTRY_POINTS = list(find_entry_points())
+OPTIONS = sorted({option for entry_point in ENTRY_POINTS for option in entry_point.options})
 
 
 def callback(*arguments):
@@ -38,13 +45,17 @@ SAMPLES = {
     "thread_local": False, "timeout": 7, "tz": "Europe/Berlin", "waiting": "polling",
     "confirm_reentry": False,
 }  # fmt: skip
-"""A valid value for each option that is not its default."""
+"""A valid, non-default value for each option."""
 
-NEEDS = {"replica_fsync": {"replicas": 1}, "replica_timeout": {"replicas": 1}, "tz": {"cron": "0 3 * * *"}}
-"""The options without which one has no meaning."""
+PREREQUISITES = {
+    "replica_fsync": {"replicas": 1},
+    "replica_timeout": {"replicas": 1},
+    "tz": {"cron": "0 3 * * *"},
+}
+"""For each of these options, the other options that it depends on."""
 
-_OF_HOLDERS = "timeout renew max_hold on_lost thread_local raise_on_release_error confirm_release fence"
-_OF_WAITERS = "max_handoffs local_queue waiting sleep blocking blocking_timeout retry"
+_HOLDER_OPTIONS = "timeout renew max_hold on_lost thread_local raise_on_release_error confirm_release fence"
+_WAITER_OPTIONS = "max_handoffs local_queue waiting sleep blocking blocking_timeout retry"
 DOES_NOT_APPLY = [
     # (options, objects that they apply to, or else objects that they do not apply to)
     ("keep log lock", "stock", None),
@@ -52,14 +63,14 @@ DOES_NOT_APPLY = [
     ("quorum retry_count retry_delay clock_drift_factor", "redlock reentrantredlock", None),
     ("confirm_reentry", "reentrantlock reentrantredlock fairlock fencedlock readwritelock", None),
     ("path schema", "", None),
-    (f"{_OF_HOLDERS} {_OF_WAITERS}", None, "stock ratelimiter plainsemaphore countdownlatch locker"),
+    (f"{_HOLDER_OPTIONS} {_WAITER_OPTIONS}", None, "stock ratelimiter plainsemaphore countdownlatch locker"),
     ("fence", None, "reentrantlock reentrantredlock fairlock readwritelock semaphore"),
     ("timeout blocking blocking_timeout", None, "once leader"),
     ("fence waiting max_handoffs confirm_release", None, "once"),
 ]
 """Defaults of `connect` that plainly mean nothing to an object that does not have such a parameter."""
 
-ALWAYS_MET = {
+ALWAYS_SATISFIED = {
     "blocking": ["once"],
     "fence": ["fencedlock"],
     "max_handoffs": ["fairlock", "fencedlock", "readwritelock", "semaphore"],
@@ -68,37 +79,39 @@ ALWAYS_MET = {
 """Options that ask for what these objects do anyway, such as a fence, or few hand-offs."""
 
 NO_SERVER = {"Admission", "Holder", "Lease", "MultiLock", "Node", "Retry", "connect", "engine"}
-"""Records, and the calls that have their own tests here."""
+"""Callables that take no server: data classes, and those that have their own tests here."""
 
 
-def does_not_apply(maker, option):
+def does_not_apply(entry_point, option):
     return any(
         option in options.split()
-        and (maker.kind in never.split() if only is None else maker.kind not in only.split())
+        and (entry_point.kind in never.split() if only is None else entry_point.kind not in only.split())
         for options, only, never in DOES_NOT_APPLY
     )
 
 
-class Trial:
-    """Gives options to one maker. Nothing listens at the addresses of its servers."""
+class OptionChecker:
+    """Passes options to one entry point. Nothing listens at its server addresses."""
 
-    def __init__(self, maker, ports, caplog):
-        self.maker, self._caplog = maker, caplog
-        scheme = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[maker.backend]
+    def __init__(self, entry_point, ports, caplog):
+        self.entry_point, self._caplog = entry_point, caplog
+        scheme = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[entry_point.backend]
         urls = [f"{scheme}://127.0.0.1:{port}" for port in ports]
-        self._urls = urls if "redlock" in maker.kind else urls[0]
-        self._for_tasks = ".asyncio" in maker.module.__name__
+        self._urls = urls if "redlock" in entry_point.kind else urls[0]
+        self._for_tasks = ".asyncio" in entry_point.module.__name__
 
     def make(self, own, defaults=None):
         def call():
-            has_factory = defaults is not None or self.maker.is_method
-            server = self.maker.module.connect(self._urls, **defaults or {}) if has_factory else self._urls
-            return self.maker(server, own)
+            has_factory = defaults is not None or self.entry_point.is_method
+            server = (
+                self.entry_point.module.connect(self._urls, **defaults or {}) if has_factory else self._urls
+            )
+            return self.entry_point(server, own)
 
-        return Made(call, self._for_tasks)
+        return CallResult(call, self._for_tasks)
 
     def outcome(self, option, before, attempt):
-        """What becomes of an option. ``attempt`` gives it, and returns the settings."""
+        """Classify what happens to an option. ``attempt`` passes the option, and returns the settings."""
         warn_once.cache_clear()
         self._caplog.clear()
         try:
@@ -119,100 +132,111 @@ def ports():
 
 
 @pytest.fixture
-def trial(maker, ports, caplog):
+def checker(entry_point, ports, caplog):
     caplog.set_level(logging.WARNING, "redbolt")
-    yield Trial(maker, ports, caplog)
+    yield OptionChecker(entry_point, ports, caplog)
     redbolt.close()
 
 
-def faults(outcomes):
-    return {option: word for option, word in outcomes.items() if word not in ("arrived", "refused", "warned")}
+def bad_outcomes(outcomes):
+    return {
+        option: outcome
+        for option, outcome in outcomes.items()
+        if outcome not in ("arrived", "refused", "warned")
+    }
 
 
-def each(selected):
-    return pytest.mark.parametrize("maker", list(selected), ids=str)
+def each_entry_point(selected):
+    return pytest.mark.parametrize("entry_point", list(selected), ids=str)
 
 
-def test_each_option_and_each_public_callable_is_tried():
+def test_samples_cover_every_option_and_public_callable():
     assert set(OPTIONS) == SAMPLES.keys()
     assert {name for _, name, member in public_callables() if not takes_server(member)} <= NO_SERVER
     for module in MODULES:
         assert {one.name for one in parameters_of(module.connect)[1:-1]} <= SAMPLES.keys()
 
 
-def outcomes_of(trial, make):
+def outcomes_of(checker, make):
     """Give each option of any class to ``make``, since most signatures end in ``**options``."""
 
     def settings(options):
         return make(options).settings
 
     defaults = settings({})
-    assert defaults == settings({})  # or each option would seem to arrive
+    assert defaults == settings({})  # otherwise every option would seem to take effect
     outcomes = {}
-    for option in sorted(OPTIONS, key=NEEDS.__contains__):
-        needed = NEEDS.get(option, {})
+    for option in sorted(OPTIONS, key=PREREQUISITES.__contains__):
+        needed = PREREQUISITES.get(option, {})
         if all(outcomes[name] == "arrived" for name in needed):
             attempt = partial(settings, {**needed, option: SAMPLES[option]})
-            outcomes[option] = trial.outcome(option, settings(needed) if needed else defaults, attempt)
+            outcomes[option] = checker.outcome(option, settings(needed) if needed else defaults, attempt)
 
     assert outcomes["prefix"] == "arrived"
     return {
-        option: word
-        for option, word in outcomes.items()
-        if trial.maker.kind not in ALWAYS_MET.get(option, ())
+        option: outcome
+        for option, outcome in outcomes.items()
+        if checker.entry_point.kind not in ALWAYS_SATISFIED.get(option, ())
     }
 
 
-@each(MAKERS)
-def test_as_an_argument(maker, trial):
-    assert not faults(outcomes_of(trial, trial.make))
+@each_entry_point(ENTRY_POINTS)
+def test_option_passed_as_an_argument_is_never_silently_ignored(entry_point, checker):
+    assert not bad_outcomes(outcomes_of(checker, checker.make))
 
 
-@each(MAKERS)
-def test_as_a_default_of_connect(maker, trial):
+@each_entry_point(ENTRY_POINTS)
+def test_option_passed_to_connect_is_never_silently_ignored(entry_point, checker):
     """A method of the factory gets the default. A class or function gets the factory as its server."""
-    outcomes = outcomes_of(trial, partial(trial.make, {}))
+    outcomes = outcomes_of(checker, partial(checker.make, {}))
     for option in OPTIONS:
-        is_own = option in maker.options and maker.kind not in ("locked", "once", "leader")
+        is_own = option in entry_point.options and entry_point.kind not in ("locked", "once", "leader")
         if option in ("fence", "confirm_reentry"):
             is_own = False  # all locks share one signature
-        if outcomes.get(option) == "dropped" and not is_own and does_not_apply(maker, option):
+        if outcomes.get(option) == "dropped" and not is_own and does_not_apply(entry_point, option):
             del outcomes[option]
 
-    assert not faults(outcomes)
+    assert not bad_outcomes(outcomes)
 
 
-@each(maker for maker in MAKERS if isinstance(maker.function, type) or maker.name == "leader")
-def test_by_assignment(maker, trial):
-    def assign(made, option):
-        setattr(made.result, option, SAMPLES[option])
-        return made.settings
+@each_entry_point(
+    entry_point
+    for entry_point in ENTRY_POINTS
+    if isinstance(entry_point.function, type) or entry_point.name == "leader"
+)
+def test_option_assigned_as_an_attribute_is_never_silently_ignored(entry_point, checker):
+    def assign(created, option):
+        setattr(created.result, option, SAMPLES[option])
+        return created.settings
 
     outcomes = {}
-    for option in maker.options:
-        made = trial.make({})
-        outcomes[option] = trial.outcome(option, made.settings, partial(assign, made, option))
+    for option in entry_point.options:
+        created = checker.make({})
+        outcomes[option] = checker.outcome(option, created.settings, partial(assign, created, option))
 
-    assert not faults(outcomes)
+    assert not bad_outcomes(outcomes)
 
 
-@each(maker for maker in MAKERS if maker.name == "Lock")
-def test_on_a_member_of_a_multi_lock(maker, trial):
+@each_entry_point(entry_point for entry_point in ENTRY_POINTS if entry_point.name == "Lock")
+def test_option_of_a_multi_lock_member_is_never_silently_ignored(entry_point, checker):
     """A multi-lock acquires and releases through its members. It decides by itself only whether to wait."""
 
     def settings(options):
-        made = trial.make(options)
-        multi = maker.module.MultiLock(made.result)
-        assert multi.locks == (made.result,)
-        return multi.blocking if "blocking" in options else made.settings
+        created = checker.make(options)
+        multi = entry_point.module.MultiLock(created.result)
+        assert multi.locks == (created.result,)
+        return multi.blocking if "blocking" in options else created.settings
 
     outcomes = {}
-    for option in maker.options:
-        needed = NEEDS.get(option, {})
+    for option in entry_point.options:
+        needed = PREREQUISITES.get(option, {})
         before = settings({"blocking": True} if option == "blocking" else needed)
-        outcomes[option] = trial.outcome(
+        outcomes[option] = checker.outcome(
             option, before, partial(settings, {**needed, option: SAMPLES[option]})
         )
 
-    assert not faults(outcomes)
-    assert {one.name for one in parameters_of(maker.module.MultiLock)[1:]} == {"blocking", "blocking_timeout"}
+    assert not bad_outcomes(outcomes)
+    assert {one.name for one in parameters_of(entry_point.module.MultiLock)[1:]} == {
+        "blocking",
+        "blocking_timeout",
+    }

@@ -1,4 +1,4 @@
-"""What a program is told about an option that has no effect, and what it is spared."""
+"""Warnings and errors for options that have no effect, and the cases that must not warn."""
 
 import copy
 import logging
@@ -13,7 +13,7 @@ import redbolt
 import redbolt.sql
 from redbolt._base.log import warn_once
 from redbolt.local import isolated_locks
-from tests.options.makers import Made
+from tests.options.entry_points import CallResult
 
 URL = "redis://127.0.0.1:1"  # no test here sends anything
 
@@ -38,13 +38,13 @@ def warnings(caplog):
         ("ttl", 5, "timeout="),
     ],
 )
-def test_connect_refuses_what_no_class_has(api, option, value, hint):
+def test_connect_rejects_an_unknown_option_with_a_hint(api, option, value, hint):
     with pytest.raises(TypeError, match=f"'{option}'.*{hint}"):
         api.connect(URL, **{option: value})
 
 
 @pytest.mark.parametrize("options", [{"decode_responses": True}, {"socket_timeout": 5}])
-def test_connect_warns_of_a_keyword_that_moves_no_lock(warnings, options):
+def test_connect_warns_once_about_a_harmless_client_keyword(warnings, options):
     for _ in range(2):
         lock = redbolt.connect(URL, **options).lock("order")
 
@@ -52,7 +52,7 @@ def test_connect_warns_of_a_keyword_that_moves_no_lock(warnings, options):
     assert [message.split()[0] for message in warnings.messages] == list(options)
 
 
-def test_a_factory_with_the_defaults_of_several_classes_serves_each(warnings):
+def test_factory_applies_each_default_to_the_right_class_without_warning(warnings):
     factory = redbolt.connect(URL, timeout=7, keep=60, expire_idle=True, max_handoffs=3, prefix="shop:")
 
     assert factory.lock("order").timeout == 7
@@ -66,7 +66,7 @@ def test_a_factory_with_the_defaults_of_several_classes_serves_each(warnings):
     assert not warnings.messages
 
 
-def test_a_job_does_not_wait_because_of_a_factory(node, engine_kind):
+def test_job_ignores_the_factorys_blocking_timeout(node, engine_kind):
     factory = redbolt.connect(node.url, blocking_timeout=3600, engine=engine_kind)
 
     @factory.once("report", every=60, otherwise="skipped")
@@ -76,14 +76,14 @@ def test_a_job_does_not_wait_because_of_a_factory(node, engine_kind):
     assert report(True) == "skipped"
 
 
-def test_an_assignment_to_a_limiter_keeps_it_from_waiting(node, engine_kind):
+def test_assigning_blocking_false_makes_a_limiter_non_blocking(node, engine_kind):
     limiter = redbolt.RateLimiter(node.url, "api", "1/h", engine=engine_kind)
     limiter.blocking = False
 
     assert [bool(limiter.acquire()) for _ in range(2)] == [True, False]
 
 
-def test_attributes_keep_showing_what_the_object_acts_on(warnings):
+def test_assigning_a_fixed_option_warns_and_keeps_the_effective_value(warnings):
     semaphore = redbolt.Semaphore(URL, "exports", 2)
     lock = redbolt.sql.Lock("postgresql://127.0.0.1:1/shop", "order")
     semaphore.permits = 5
@@ -94,7 +94,7 @@ def test_attributes_keep_showing_what_the_object_acts_on(warnings):
 
 
 @pytest.mark.parametrize("base", [redbolt.Lock, redbolt.Stock, redbolt.CountDownLatch, redbolt.sql.Lock])
-def test_a_subclass_keeps_an_attribute_of_its_own(warnings, base):
+def test_subclass_may_assign_an_attribute_named_like_an_option(warnings, base):
     class Labelled(base):
         def __init__(self, *arguments):
             super().__init__(*arguments)
@@ -118,7 +118,7 @@ def test_mocks_and_pickles_give_no_warning(warnings):
 
 
 @pytest.mark.parametrize(
-    ("api", "url", "is_told"),
+    ("api", "url", "warns"),
     [
         (redbolt, URL, True),
         (redbolt.asyncio, URL, False),
@@ -126,16 +126,16 @@ def test_mocks_and_pickles_give_no_warning(warnings):
         (redbolt.asyncio, "postgresql://127.0.0.1:1/shop", False),
     ],
 )
-def test_only_a_task_can_run_a_coroutine_as_on_lost(warnings, api, url, is_told):
+def test_sync_lock_warns_about_a_coroutine_on_lost(warnings, api, url, warns):
     async def on_lost(lease, reason):
         pass
 
     api.connect(url).lock("order", on_lost=on_lost)
 
-    assert ("async def" in warnings.text) == is_told
+    assert ("async def" in warnings.text) == warns
 
 
-def test_isolation_that_is_never_entered_is_reported(warnings):
+def test_isolated_locks_warns_if_never_entered(warnings):
     isolated_locks()
 
     assert "with isolated_locks()" in warnings.text
@@ -145,12 +145,12 @@ def test_isolation_that_is_never_entered_is_reported(warnings):
     ("option", "hint"),
     [("clock_drifting_factor", "clock_drift_factor="), ("auto_release_time", "timeout="), ("id", "token=")],
 )
-def test_hints_for_the_options_of_other_libraries(option, hint):
+def test_error_for_another_librarys_option_names_the_equivalent(option, hint):
     with pytest.raises(TypeError, match=hint):
         redbolt.RedLock([URL], "order", **{option: 1})
 
 
-def test_the_advice_for_a_missing_fence_works():
+def test_semaphore_fence_error_suggests_fenced_lock():
     with pytest.raises(AttributeError, match="FencedLock"):
         _ = redbolt.Semaphore(URL, "exports", 2).fence
 
@@ -209,7 +209,7 @@ def test_jobs_ignore_factory_timeouts_without_warning(warnings, url, blocking):
     for once in (factory.once, partial(redbolt.once, factory)):
         once("report", every=60)(print)
     for leader in (factory.leader, partial(redbolt.leader, factory)):
-        Made(partial(leader, "scheduler"), for_tasks=False)
+        CallResult(partial(leader, "scheduler"), for_tasks=False)
 
     assert not warnings.messages
 
@@ -228,7 +228,9 @@ def test_mocks_are_accepted_as_callbacks(warnings, url):
         partial(mock.Mock(spec=Alerts.send), 1),
     ):
         factory.lock("order", on_lost=callback)
-        Made(partial(factory.leader, "scheduler", on_change=callback, on_lost=callback), for_tasks=False)
+        CallResult(
+            partial(factory.leader, "scheduler", on_change=callback, on_lost=callback), for_tasks=False
+        )
 
     assert not warnings.messages
 

@@ -76,7 +76,9 @@ def test_make_bench_does_not_install_the_test_dependencies():
 
 
 def test_each_stage_is_a_target():
-    assert {stage.arguments.split()[0] for stage in STAGES} <= set(project.making(ROOT)["targets"])
+    assert {stage.arguments.split()[0] for stage in STAGES} <= set(
+        project.makefile_interface(ROOT)["targets"]
+    )
 
 
 @pytest.mark.parametrize("workflow", ["ci", "long"])

@@ -1,4 +1,4 @@
-"""For each row of the table on Redis, a function that lets a `Worker` make the calls of that row."""
+"""For each Redis row of the table in ``docs/round-trips.md``, a function that makes its calls."""
 
 import redbolt
 from redbolt._operations import unconfirmed
@@ -7,14 +7,14 @@ from tests.support.clients import eventually
 from .worker import LEASE, new_name
 
 CALLS = {}
-INSTALLED = "`with` on a lock of redis-py after `install()`"
-ON_A_QUORUM = "`with` on a `RedLock` or `ReentrantRedLock`"
-UNCONFIRMED = "`with` on a `Lock` with `confirm_release=False`"
+INSTALLED_ROW = "`with` on a lock of redis-py after `install()`"
+QUORUM_ROW = "`with` on a `RedLock` or `ReentrantRedLock`"
+UNCONFIRMED_ROW = "`with` on a `Lock` with `confirm_release=False`"
 
 
 def calls_on(server):
     """The rows that apply to a kind of server."""
-    unsupported = {"sentinel": [ON_A_QUORUM], "cluster": [ON_A_QUORUM]}.get(server, [])
+    unsupported = {"sentinel": [QUORUM_ROW], "cluster": [QUORUM_ROW]}.get(server, [])
     return {text: calls for text, calls in CALLS.items() if text not in unsupported}
 
 
@@ -27,10 +27,10 @@ def plain_lock(worker):
     worker.count_block(worker.lock())
 
 
-@row(UNCONFIRMED)
+@row(UNCONFIRMED_ROW)
 def unconfirmed_release(worker):
     worker.count_block(worker.lock(confirm_release=False))
-    eventually(lambda: not unconfirmed._state.pending, 20)  # as in a real pause, the reply arrives in time
+    eventually(lambda: not unconfirmed._state.pending, 20)  # the reply must arrive before the clock jumps
 
 
 @row("`with` on a `ReentrantLock`, `FencedLock`, `FairLock`, `ReadWriteLock` or `Semaphore`")
@@ -55,7 +55,7 @@ def nested_locally(worker):
     nested(worker, confirm_reentry=False)
 
 
-@row(ON_A_QUORUM)
+@row(QUORUM_ROW)
 def quorum(worker):
     worker.count_block(worker.lock("RedLock"))
     worker.count_block(worker.lock("ReentrantRedLock"))
@@ -66,7 +66,7 @@ def multi_lock(worker):
     worker.count_block(worker.module.MultiLock(*(worker.lock() for _ in range(6))))
 
 
-@row(INSTALLED)
+@row(INSTALLED_ROW)
 def installed(worker):
     lock = worker.client.lock(new_name(), timeout=LEASE)
     worker.count_block(lock)
@@ -84,7 +84,8 @@ def methods(worker):
 @row("an `acquire(blocking=False)` that another process's lock refuses")
 def refused(worker):
     name = new_name()
-    worker.do(lambda: worker.make("CountDownLatch", name).set_count(1))  # a key that is no lock of ours
+    # A key that this process does not hold.
+    worker.do(lambda: worker.make("CountDownLatch", name).set_count(1))
     assert not worker.count(worker.make("Lock", name).acquire, blocking=False)
 
 
@@ -139,7 +140,7 @@ def stock(worker):
 
 
 @row("`cancel` or `release` of a `Stock`'s order, or a `change` that drops an article")
-def goods_put_back(worker):
+def stock_returns(worker):
     stock = worker.make("Stock", prefix=new_name())
     worker.do(lambda: stock.add({"chair": 2, "lamp": 1}))
     worker.do(lambda: stock.take({"chair": 1}, id="sold"))

@@ -5,10 +5,12 @@ import re
 from tests.support.docs import ROOT
 
 _PAGE = (ROOT / "docs/round-trips.md").read_text(encoding="utf-8")
-PROMISED = {call: int(number) for call, number in re.findall(r"^\| (.+) \| (\d+) \|$", _PAGE, re.MULTILINE)}
+DOCUMENTED_ROUND_TRIPS = {
+    call: int(number) for call, number in re.findall(r"^\| (.+) \| (\d+) \|$", _PAGE, re.MULTILINE)
+}
 
-FIRST_LOCK = "the first `with` of a process or a forked child, on Redis with a password"
+FIRST_LOCK_ROW = "the first `with` of a process or a forked child, on Redis with a password"
 
 # These rows are counted in tests/sql and tests/zookeeper.
-ON_DATABASES = "`with` on a lock on PostgreSQL or MySQL"
-ON_ZOOKEEPER = "`with` on a lock on ZooKeeper"
+SQL_ROW = "`with` on a lock on PostgreSQL or MySQL"
+ZOOKEEPER_ROW = "`with` on a lock on ZooKeeper"

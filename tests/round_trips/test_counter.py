@@ -26,7 +26,7 @@ def ping(*connections):
         assert connection.recv(100) == b"+PONG\r\n"
 
 
-def test_the_connect_and_each_request_count(network, connect):
+def test_connect_and_each_request_count_as_one_round_trip_each(network, connect):
     with network.counting() as count:
         connection = connect()
         ping(connection)
@@ -34,7 +34,7 @@ def test_the_connect_and_each_request_count(network, connect):
     assert count.round_trips == 3
 
 
-def test_simultaneous_requests_count_once(network, connect):
+def test_simultaneous_requests_count_as_one_round_trip(network, connect):
     with network.counting() as count:
         ping(connect(), connect(), connect())
     assert count.round_trips == 2

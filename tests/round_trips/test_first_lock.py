@@ -1,4 +1,4 @@
-"""The first lock of a process waits for a connection and a login, and for nothing else."""
+"""The first lock of a process adds round trips only for connecting and authenticating."""
 
 import sys
 from subprocess import PIPE, Popen
@@ -8,13 +8,13 @@ import pytest
 from tests.support.docs import ROOT
 
 from .servers import CountedServers
-from .table import FIRST_LOCK, PROMISED
+from .table import DOCUMENTED_ROUND_TRIPS, FIRST_LOCK_ROW
 
 
 @pytest.mark.optional
 @pytest.mark.gate
 @pytest.mark.parametrize("role", ["process", "child"])
-def test_the_first_lock_on_redis_with_a_password(engine_kind, api, role):
+def test_first_lock_with_a_password_takes_the_documented_round_trips(engine_kind, api, role):
     with CountedServers() as servers:
         url, *_ = servers.start("redis")
         command = [sys.executable, "-m", "tests.round_trips.first_lock", url, engine_kind, api, role]
@@ -24,4 +24,4 @@ def test_the_first_lock_on_redis_with_a_password(engine_kind, api, role):
                 print(file=program.stdin, flush=True)
                 assert program.stdout.readline()
     assert program.returncode == 0
-    assert count.round_trips == PROMISED[FIRST_LOCK], count
+    assert count.round_trips == DOCUMENTED_ROUND_TRIPS[FIRST_LOCK_ROW], count

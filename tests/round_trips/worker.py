@@ -1,4 +1,4 @@
-"""A thread or a task that pauses before each call, and records the call's round trips."""
+"""A thread or a task that idles before each call, and records the call's round trips."""
 
 from functools import cached_property, partial
 from urllib.parse import urlsplit
@@ -8,8 +8,8 @@ import redis.asyncio
 
 import redbolt.asyncio
 
-LEASE = 3600  # outlasts the pauses
-NODE_TIMEOUT = 120  # a reply that nobody awaits must not be overdue after a pause
+LEASE = 3600  # outlasts the idle periods
+NODE_TIMEOUT = 120  # a reply that nobody awaits must not be overdue after an idle period
 
 
 def new_name():
@@ -26,7 +26,7 @@ class Worker:
         self.module = redbolt.asyncio if self.is_task else redbolt
         self.do = actors.do
         self.urls = urls
-        self.pause = 0
+        self.idle_seconds = 0
         self.elapsed = 0
         self.counts = []
         self._network = network
@@ -34,9 +34,9 @@ class Worker:
 
     def make(self, kind, *arguments, **options):
         """Call the class or the function with this name."""
-        where = self.urls if "RedLock" in kind else self.urls[0]
+        target = self.urls if "RedLock" in kind else self.urls[0]
         options |= {"engine": self.engine_kind, "node_timeout": NODE_TIMEOUT}
-        return getattr(self.module, kind)(where, *arguments, **options)
+        return getattr(self.module, kind)(target, *arguments, **options)
 
     def lock(self, kind="Lock", **options):
         return self.make(kind, new_name(), timeout=LEASE, **options)
@@ -54,10 +54,10 @@ class Worker:
         return kind(host=url.hostname, port=url.port, **options)
 
     def decorated(self, decorator, **options):
-        """A function that takes as long as a pause, and returns True."""
+        """Return a decorated function that lasts one idle period and returns True."""
 
         def job():
-            self._rest()
+            self._idle()
             return True
 
         async def async_job():
@@ -67,18 +67,18 @@ class Worker:
         return self.make(decorator, lambda: name, **options)(async_job if self.is_task else job)
 
     def count(self, call, *arguments, **options):
-        """Pause, make the call, and return its result."""
-        self._rest()
+        """Idle, make the call, and return its result."""
+        self._idle()
         with self._network.counting() as count:
             result = self.do(partial(call, *arguments, **options))
         self.counts.append(count)
         return result
 
     def count_block(self, manager, body=lambda entered: None):
-        """Count a ``with`` block that takes as long as a pause."""
+        """Count the round trips of a ``with`` block that lasts one idle period."""
 
         def work(entered):
-            self._rest()
+            self._idle()
             body(entered)
 
         def block():
@@ -91,6 +91,6 @@ class Worker:
 
         self.count(async_block if self.is_task else block)
 
-    def _rest(self):
-        self._clock(self.pause)
-        self.elapsed += self.pause
+    def _idle(self):
+        self._clock(self.idle_seconds)
+        self.elapsed += self.idle_seconds

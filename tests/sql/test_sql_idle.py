@@ -10,7 +10,7 @@ import pytest
 
 import redbolt
 from redbolt.sql import Lock
-from tests.round_trips.table import ON_DATABASES, PROMISED
+from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, SQL_ROW
 from tests.sql.logins import WAIT, engine_for, listen
 from tests.sql.pauses import rest
 from tests.support.clients import eventually
@@ -38,7 +38,7 @@ def check_round_trips(server):
     arguments = [server.kind, str(server.port), server.certificate.path]
     command = [sys.executable, "-m", "tests.sql.count_round_trips", *arguments]
     counts = json.loads(subprocess.check_output(command, cwd=Path(__file__).parents[2], timeout=200))
-    assert list(counts.values()) == [PROMISED[ON_DATABASES]] * 12, counts
+    assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 
 
 def test_a_lock_on_postgresql_takes_two_round_trips_after_a_pause(tls_postgresql):  # noqa: F811

@@ -17,7 +17,7 @@ import redbolt.asyncio as aio
 from redbolt import Field, Member, Transaction, sql, zookeeper
 
 URL = "redis://a"
-SPAN = timedelta(seconds=5)
+DURATION = timedelta(seconds=5)
 
 
 def job(order: int) -> str:
@@ -54,11 +54,11 @@ def clients(
 
 
 def constructors() -> None:
-    redbolt.Lock(URL, "a", SPAN, blocking_timeout=SPAN, engine="pure").acquire(blocking_timeout=2)
-    redbolt.Semaphore(URL, "a", 3, blocking=False, max_hold=SPAN)
-    redbolt.ReadWriteLock(URL, "a", SPAN, 0.1, False, prefix="shop:")
-    redbolt.Locker(URL, node_timeout=SPAN).acquire("a", SPAN, retry_delay=SPAN)
-    assert_type(redbolt.Retry(3, SPAN).delay, float)
+    redbolt.Lock(URL, "a", DURATION, blocking_timeout=DURATION, engine="pure").acquire(blocking_timeout=2)
+    redbolt.Semaphore(URL, "a", 3, blocking=False, max_hold=DURATION)
+    redbolt.ReadWriteLock(URL, "a", DURATION, 0.1, False, prefix="shop:")
+    redbolt.Locker(URL, node_timeout=DURATION).acquire("a", DURATION, retry_delay=DURATION)
+    assert_type(redbolt.Retry(3, DURATION).delay, float)
     redbolt.Redlock([URL], "a")  # type: ignore[attr-defined]
     aio.Redlock([URL], "a")  # type: ignore[attr-defined]
     redbolt.Lock(URL, "a", blocking_timout=2)  # type: ignore[call-arg]
@@ -75,13 +75,13 @@ def constructors() -> None:
 
 
 def factories() -> None:
-    servers = redbolt.connect(URL, prefix="shop:", timeout=SPAN)
-    assert_type(servers.lock("a", SPAN, fence=True), redbolt.Lock)
+    servers = redbolt.connect(URL, prefix="shop:", timeout=DURATION)
+    assert_type(servers.lock("a", DURATION, fence=True), redbolt.Lock)
     assert_type(aio.connect(URL).semaphore("a", 3, expire_idle=True), aio.Semaphore)
     assert_type(aio.connect(URL).lock("a"), aio.Lock)
-    assert_type(servers.multi_lock("a", "b", blocking_timeout=SPAN), redbolt.MultiLock)
+    assert_type(servers.multi_lock("a", "b", blocking_timeout=DURATION), redbolt.MultiLock)
     assert_type(servers.red_lock("a", quorum=2), redbolt.RedLock)
-    redbolt.leader(URL, "a", timeout=SPAN, renew=True, fence=True)
+    redbolt.leader(URL, "a", timeout=DURATION, renew=True, fence=True)
     redbolt.connect(URL, prefx="shop:")  # type: ignore[call-arg]
     servers.lock("a", ttl=2)  # type: ignore[call-arg]
     servers.lock("a", quorum=2)  # type: ignore[call-arg]
@@ -94,12 +94,12 @@ def factories() -> None:
 
 
 async def decorators() -> None:
-    assert_type(redbolt.locked(URL, "a", blocking_timeout=SPAN)(job)(1), str)
+    assert_type(redbolt.locked(URL, "a", blocking_timeout=DURATION)(job)(1), str)
     assert_type(redbolt.locked(URL, "a", lock_class=redbolt.Semaphore, permits=3)(job)(1), str)
     assert_type(redbolt.locked(URL, "a", busy="skip")(job)(1), str | None)
-    assert_type(await redbolt.locked(URL, "a", busy="skip", otherwise=SPAN)(task)(1), str | timedelta)
+    assert_type(await redbolt.locked(URL, "a", busy="skip", otherwise=DURATION)(task)(1), str | timedelta)
     assert_type(redbolt.once(URL, "a", "1h", prefix="shop:")(job)(1), str | None)
-    assert_type(await redbolt.idempotent(URL, "a", timeout=SPAN)(task)(1), str)
+    assert_type(await redbolt.idempotent(URL, "a", timeout=DURATION)(task)(1), str)
     redbolt.locked(URL, "a")(job)("1")  # type: ignore[arg-type]
     redbolt.locked(URL, "a", busy="ignore")  # type: ignore[call-overload]
     redbolt.locked(URL, "a", ttl=2)  # type: ignore[call-overload]

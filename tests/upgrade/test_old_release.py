@@ -18,14 +18,14 @@ from tests.support.event_loops import awaited
 from tests.support.old_process import OldProcess
 from tests.upgrade.surface import pickles
 
-pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # needs git
 
 with_stock = pytest.mark.parametrize("release", old_release.since("0.1.0-4"), indirect=True)
 """Decorator: run a test only with the releases that have `Stock` and `RateLimiter`."""
 
 SETTINGS = "name", "timeout", "sleep", "blocking", "blocking_timeout", "nodes", "permits"
 
-CONTENDER = """
+CONTENDER_PROGRAM = """
 import sys, redbolt
 lock = getattr(redbolt, sys.argv[2])(sys.argv[1], "name")
 print(redbolt.__file__)
@@ -35,7 +35,7 @@ with lock:
     sys.stdin.read()
 """
 
-RESUMER = """
+RESUME_PROGRAM = """
 import sys, redbolt
 with redbolt.Lock(sys.argv[1], "name").resume(sys.argv[2]):
     print(redbolt.Lock(sys.argv[1], "name").acquire(blocking=False))
@@ -43,7 +43,7 @@ with redbolt.Lock(sys.argv[1], "name").resume(sys.argv[2]):
 
 
 def pickled_by_release(release, url, expressions):
-    expressions = pickles.of_release(release, expressions)
+    expressions = pickles.supported_by_release(release, expressions)
     return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions, release=release))
 
 
@@ -73,7 +73,7 @@ def pairs(release, pickled, valkey):
     """Yields, for each expression, the object that the release has pickled and one that is created now."""
 
     def load(expressions):
-        for expression in pickles.of_release(release, expressions):
+        for expression in pickles.supported_by_release(release, expressions):
             print(expression)  # shown if the test fails
             raw(valkey, "FLUSHALL")
             yield pickle.loads(pickled[expression]), pickles.create(expression, valkey.url)
@@ -96,11 +96,11 @@ async def is_free(lock):
     return await asyncio.to_thread(asyncio.run, attempt())
 
 
-async def check_excludes(lock, rival):
+async def check_excludes(lock, contender):
     assert await awaited(lock.acquire(blocking=False))
-    assert not await is_free(rival)
+    assert not await is_free(contender)
     await awaited(lock.release())
-    assert await is_free(rival)
+    assert await is_free(contender)
 
 
 @pytest.mark.every_case
@@ -108,7 +108,7 @@ async def check_excludes(lock, rival):
 @pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
 def test_old_and_new_processes_exclude_one_another(release, kind, engine_kind, valkey):
     lock = getattr(redbolt, kind)(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
-    command = [sys.executable, "-u", "-c", CONTENDER, valkey.url, kind]
+    command = [sys.executable, "-u", "-c", CONTENDER_PROGRAM, valkey.url, kind]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     assert lock.acquire()
     with subprocess.Popen(command, env=old_release.environment(release), **pipes) as old:
@@ -141,7 +141,7 @@ def test_a_lock_of_an_old_process_can_be_resumed(release, engine_kind, valkey):
 def test_an_old_process_can_resume_a_lock(release, engine_kind, valkey):
     token = redbolt.Locker(valkey.url, engine=engine_kind).acquire("name", timeout=60)
 
-    assert old_release.run("-c", RESUMER, valkey.url, token, release=release) == b"False\n"
+    assert old_release.run("-c", RESUME_PROGRAM, valkey.url, token, release=release) == b"False\n"
     assert not raw(valkey, "EXISTS", "name")
 
 
@@ -194,7 +194,7 @@ def test_pickled_latches_and_plain_semaphores_share_their_counts(run, pairs):
 @with_stock
 def test_pickled_stocks_share_their_counts_and_orders(run, pairs):
     async def check():
-        for old, new in pairs([*pickles.STOCKS, *pickles.USUAL_STOCKS]):
+        for old, new in pairs([*pickles.STOCKS, *pickles.DEFAULT_STOCKS]):
             assert (type(old), repr(old)) == (type(new), repr(new))
             await awaited(new.add({"chair": 5}))
 
@@ -247,7 +247,7 @@ def test_pickled_rate_limiters_keep_their_quotas(run, pairs):
 
 
 @with_stock
-def test_a_pickled_error_of_a_stock_is_still_one_of_valkey_py(pickled):
+def test_pickled_stock_error_is_still_a_valkey_py_error(pickled):
     error = pickle.loads(pickled[pickles.VALKEY_STOCK_ERROR])
     assert isinstance(error, redbolt.OutOfStock)
     assert isinstance(error, ValkeyLockError)
@@ -283,7 +283,7 @@ def test_pickled_values_are_loaded(run, pairs):
     assert (type(old), old.host) == (type(new), new.host)
 
 
-def test_pickled_errors_keep_their_types_and_facts(pairs, pickled):
+def test_pickled_errors_keep_their_types_messages_and_attributes(pairs, pickled):
     for old, new in pairs(pickles.ERRORS):
         assert (type(old), str(old), vars(old)) == (type(new), str(new), vars(new))
     error = pickle.loads(pickled[pickles.VALKEY_ERROR])

@@ -26,8 +26,8 @@ NEVER_DOCUMENTED = re.compile(
     r"redbolt\.Transaction(\(\): parameter|\.(awake|cancelled|commands|done|error|gone|has_overrun"
     r"|is_stranded|is_task|last|prepare_to_wait|read|session|wake|writes) is gone)"
 )
-"""What `Transaction` had at 0.1.0-2 from the private classes that queued transactions, and its constructor:
-only an object that a lock has created can be entered.
+"""Exempt from the check: the members that `Transaction` inherited in 0.1.0-2 from private queueing classes,
+and its constructor, since only an object that a lock has created can be entered.
 """
 
 
@@ -40,33 +40,33 @@ def recorded(section):
     return list(first.values())
 
 
-def check(lost):
+def assert_compatible(breakages):
     """Fail with a list of everything that is missing, one line each."""
     __tracebackhide__ = True
-    if lost := list(lost):
-        pytest.fail("\n".join(["a program written for that release misses this:", *lost]), pytrace=False)
+    if breakages := list(breakages):
+        pytest.fail("\n".join(["a program written for that release misses this:", *breakages]), pytrace=False)
 
 
 # ---- calls ----
 
 
-def lost_parameters(before, after):
+def parameter_breakages(before, after):
     """The reasons why a call that the signature ``before`` allows fails with the signature ``after``."""
-    places = list(after.parameters)
-    various = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
-    named = {name: new for name, new in after.parameters.items() if new.kind not in various}
-    for place, (name, old) in enumerate(before.parameters.items()):
+    positions = list(after.parameters)
+    variadic = inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD
+    named = {name: new for name, new in after.parameters.items() if new.kind not in variadic}
+    for position, (name, old) in enumerate(before.parameters.items()):
         new = named.pop(name, None)
-        if old.kind in various:
+        if old.kind in variadic:
             if all(each.kind is not old.kind for each in after.parameters.values()):
                 yield f"parameter {old} is gone"
             continue
-        by_place = old.kind is old.POSITIONAL_OR_KEYWORD
+        is_positional = old.kind is old.POSITIONAL_OR_KEYWORD
         if new is None:
             yield f"parameter {name} is gone"
         elif new.kind is new.POSITIONAL_ONLY and old.kind is not old.POSITIONAL_ONLY:
             yield f"parameter {name} cannot be given by name"
-        elif by_place and (new.kind is new.KEYWORD_ONLY or places.index(name) != place):
+        elif is_positional and (new.kind is new.KEYWORD_ONLY or positions.index(name) != position):
             yield f"parameter {name} cannot be given at its place"
         elif old.default is not old.empty and new.default is new.empty:
             yield f"parameter {name} has to be given"
@@ -77,39 +77,39 @@ def lost_parameters(before, after):
             yield f"parameter {name} is new and has to be given"
 
 
-def lost_calls(path, texts, ways):
+def signature_breakages(path, texts, signatures):
     """The differences between the recorded and the current signatures, where these break a call."""
-    if bool(texts) != bool(ways):
+    if bool(texts) != bool(signatures):
         yield f"{path} {'is no function any more' if texts else 'was a value and is a function'}"
         return
-    for before, awaited in describe.read(texts):
+    for before, awaited in describe.parse_signatures(texts):
         found = []
-        for after, awaits in ways:
-            found.append(list(lost_parameters(before, after)))
+        for after, awaits in signatures:
+            found.append(list(parameter_breakages(before, after)))
             if awaits != awaited:
                 found[-1].append(f"its result {'has to' if awaits else 'cannot'} be awaited")
-        yield from (f"{path}(): {lost}" for lost in min(found, key=len))
+        yield from (f"{path}(): {breakage}" for breakage in min(found, key=len))
 
 
 # ---- classes and objects ----
 
 
-def lost_members(path, members, kind):
+def member_breakages(path, members, kind):
     """The members that a class no longer has, or that are called differently."""
     for name, texts in members.items():
         member = getattr(kind, name, None)
         if not hasattr(kind, name) or (hasattr(object, name) and member is getattr(object, name)):
             yield f"{path}.{name} is gone"
         else:
-            yield from lost_calls(f"{path}.{name}", texts, describe.ways_of(member))
+            yield from signature_breakages(f"{path}.{name}", texts, describe.signatures_of(member))
 
 
-def lost_attributes(path, attributes, thing):
+def attribute_breakages(path, attributes, obj):
     """The attributes of an object that are missing, have another value, or can no longer be set."""
-    now = describe.attributes(thing)
+    now = describe.attributes(obj)
     for name, (value, settable) in attributes.items():
         if name not in now:
-            yield f"{path}().{name} {'was a value and is a function' if hasattr(thing, name) else 'is gone'}"
+            yield f"{path}().{name} {'was a value and is a function' if hasattr(obj, name) else 'is gone'}"
             continue
         if value and now[name][0] != value:
             yield f"{path}().{name} of a new object was {value} and is {now[name][0] or 'something else'}"
@@ -117,48 +117,48 @@ def lost_attributes(path, attributes, thing):
             yield f"{path}().{name} cannot be set"
 
 
-def lost_of(release, path):
-    """Everything that a program misses of a class, a function or a value."""
+def breakages_of(release, path):
+    """Yield the breaking changes of a class, a function or a value since this release."""
     then, sample = RELEASES[release]["things"][path], describe.sample(path)
-    thing = type(sample) if "(" in path else describe.find(path)
-    if thing is None:
+    obj = type(sample) if "(" in path else describe.find(path)
+    if obj is None:
         yield f"{path} is gone"
         return
     if "members" not in then:
-        yield from lost_calls(path, then["calls"], describe.ways_of(thing))
+        yield from signature_breakages(path, then["calls"], describe.signatures_of(obj))
         return
     for base in then["bases"]:
-        if describe.find(base) not in thing.__mro__:
+        if describe.find(base) not in obj.__mro__:
             yield f"{path} is no {base}"
     if then["calls"]:
-        yield from lost_calls(path, then["calls"], describe.maker(thing))
-    yield from lost_members(path, then["members"], thing)
+        yield from signature_breakages(path, then["calls"], describe.constructor_signatures(obj))
+    yield from member_breakages(path, then["members"], obj)
     if sample is not None:
-        if not isinstance(sample, thing):
+        if not isinstance(sample, obj):
             yield f"a program gets a {type(sample).__name__}, which is no {path}"
-        yield from lost_attributes(path, then.get("attributes", {}), sample)
+        yield from attribute_breakages(path, then.get("attributes", {}), sample)
 
 
 # ---- the package ----
 
 
 @pytest.mark.parametrize(("release", "module"), recorded("modules"))
-def test_every_name_can_be_imported(release, module):
+def test_every_released_name_can_still_be_imported(release, module):
     names, offered = RELEASES[release]["modules"][module], describe.names(module)
     found = {name: describe.find(f"{module}.{name}") for name in names}
-    check(f"{module}.{name} is gone" for name in names if found[name] is None)
-    check(f"{name} is not in {module}.__all__" for name in names if name not in offered)
+    assert_compatible(f"{module}.{name} is gone" for name in names if found[name] is None)
+    assert_compatible(f"{name} is not in {module}.__all__" for name in names if name not in offered)
     others = {name: path for name, path in names.items() if describe.find(path) not in (found[name], None)}
-    check(f"{module}.{name} is another one than {path}" for name, path in others.items())
+    assert_compatible(f"{module}.{name} is another one than {path}" for name, path in others.items())
 
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.slow
-def test_an_import_brings_the_same_modules(release):
+def test_import_still_loads_the_same_submodules(release):
     """`import redbolt` is enough for `redbolt.errors.LockError`."""
     then = RELEASES[release]["imported with"]
     now = describe.imported_with(*then)
-    check(
+    assert_compatible(
         f"import {each} does not bring {name}"
         for each in then
         for name in then[each]
@@ -167,38 +167,48 @@ def test_an_import_brings_the_same_modules(release):
 
 
 @pytest.mark.parametrize(("release", "path"), recorded("things"))
-def test_it_can_be_used_as_before(release, path):
-    check(lost for lost in lost_of(release, path) if not NEVER_DOCUMENTED.match(lost))
+def test_public_object_is_backward_compatible(release, path):
+    assert_compatible(
+        breakage for breakage in breakages_of(release, path) if not NEVER_DOCUMENTED.match(breakage)
+    )
 
 
 # ---- outside the package ----
 
 
 @pytest.mark.parametrize(("release", "command"), recorded("cli"))
-def test_the_command_has_the_same_options(release, command):
+def test_cli_options_are_backward_compatible(release, command):
     then, now = RELEASES[release]["cli"][command], project.cli()[command]
-    check(f"{command} has no {name}" for name in then if name not in now)
-    check(
+    assert_compatible(f"{command} has no {name}" for name in then if name not in now)
+    assert_compatible(
         f"{command} {name} has lost: {fact}" for name in then for fact in then[name] if fact not in now[name]
     )
-    check(f"{command} requires {name}" for name in now.keys() - then.keys() if "optional" not in now[name])
+    assert_compatible(
+        f"{command} requires {name}" for name in now.keys() - then.keys() if "optional" not in now[name]
+    )
 
 
 @pytest.mark.parametrize(("release", "command"), recorded("bench"))
-def test_the_benchmark_has_the_same_options(release, command):
+def test_benchmark_options_are_backward_compatible(release, command):
     parser, then = project.parser(command), RELEASES[release]["bench"][command]
     call = f"python -m bench {command}".strip()
-    check(f"{call} {way}: {why}" for way in then["ways"] if (why := project.refusal(parser, way)))
+    assert_compatible(
+        f"{call} {spelling}: {why}"
+        for spelling in then["ways"]
+        if (why := project.parse_error(parser, spelling))
+    )
     now = project.options(parser)["defaults"]
-    check(f"{call} has no {name}" for name in then["defaults"] if name not in now)
+    assert_compatible(f"{call} has no {name}" for name in then["defaults"] if name not in now)
     changed = {name: value for name, value in then["defaults"].items() if now[name] != value}
-    check(f"{call}: the default of {name} was {value} and is {now[name]}" for name, value in changed.items())
+    assert_compatible(
+        f"{call}: the default of {name} was {value} and is {now[name]}" for name, value in changed.items()
+    )
 
 
 @pytest.mark.parametrize(("release", "what"), recorded("make"))
-def test_make_has_the_same_targets_and_variables(release, what):
-    now = project.making(ROOT)[what]
-    check(
+def test_released_make_targets_and_variables_still_exist(release, what):
+    now = project.makefile_interface(ROOT)[what]
+    assert_compatible(
         f"{name} is not among the {what} of the Makefile"
         for name in RELEASES[release]["make"][what]
         if name not in now
@@ -206,19 +216,23 @@ def test_make_has_the_same_targets_and_variables(release, what):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_same_variables_of_the_environment_are_read(release):
+def test_released_environment_variables_are_still_read(release):
     now = project.variables(ROOT)
-    check(f"nothing reads {name}" for name in RELEASES[release]["environment"] if name not in now)
+    assert_compatible(f"nothing reads {name}" for name in RELEASES[release]["environment"] if name not in now)
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_it_can_be_installed_as_before(release):
-    then, now = RELEASES[release]["installing"], project.installing(ROOT)
-    check(f"there is no redbolt[{extra}]" for extra in then["extras"] if extra not in now["extras"])
-    check(f"there is no command {name}" for name in then.get("commands", ()) if name not in now["commands"])
-    least = dict(need.split(">=") for need in then["needs"])
-    needs = [(need, least.get(need.name)) for need in map(Requirement, now["needs"])]
-    check(
+def test_extras_scripts_and_minimum_versions_are_backward_compatible(release):
+    then, now = RELEASES[release]["installing"], project.package_metadata(ROOT)
+    assert_compatible(
+        f"there is no redbolt[{extra}]" for extra in then["extras"] if extra not in now["extras"]
+    )
+    assert_compatible(
+        f"there is no command {name}" for name in then.get("commands", ()) if name not in now["commands"]
+    )
+    min_versions = dict(need.split(">=") for need in then["needs"])
+    needs = [(need, min_versions.get(need.name)) for need in map(Requirement, now["needs"])]
+    assert_compatible(
         f"{need}: {version} was enough"
         for need, version in needs
         if version and version not in need.specifier

@@ -19,7 +19,7 @@ from tests.support.actors import each_way
 from tests.support.clients import eventually, raw
 from tests.support.old_process import OldProcess
 
-pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_way]  # git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_way]  # needs git
 
 
 @pytest.fixture(scope="module", params=old_release.since("0.1.0-4"))
@@ -34,8 +34,8 @@ def old_processes(release):
 
 
 @pytest.fixture
-def makers(old_processes, actors, valkey):
-    """Old, new, old and new: each is called as ``make("Stock", *arguments, **options)``."""
+def factories(old_processes, actors, valkey):
+    """Four factories (old, new, old, new), each called as ``make("Stock", *arguments, **options)``."""
 
     def old(process, kind, *arguments, **options):
         return process.create(f"redbolt.{kind}", valkey.url, *arguments, node_timeout=10, **options)
@@ -48,35 +48,35 @@ def makers(old_processes, actors, valkey):
 
 
 @pytest.fixture(params=["old first", "new first"])
-def both(request, makers):
-    """The makers of the two releases, in each order."""
-    return makers[:2] if request.param == "old first" else makers[1:3]
+def factory_pair(request, factories):
+    """The factories of the two versions, in each order."""
+    return factories[:2] if request.param == "old first" else factories[1:3]
 
 
 @pytest.fixture
-def stocks(both):
+def stocks(factory_pair):
     """The same stock in both releases, with a log and ten chairs."""
-    one, other = (make("Stock", log="changes") for make in both)
+    one, other = (make("Stock", log="changes") for make in factory_pair)
     one.add({"chair": 10})
     return one, other
 
 
-def at_the_same_time(work, things):
-    """Call ``work(number, thing)`` for each thing, in a thread of its own. Returns the results."""
-    start = Barrier(len(things))
+def run_concurrently(work, clients):
+    """Call ``work(number, client)`` for each client in its own thread, and return the results."""
+    start = Barrier(len(clients))
 
-    def begin(number, thing):
+    def begin(number, client):
         start.wait(60)
-        return work(number, thing)
+        return work(number, client)
 
-    with ThreadPoolExecutor(len(things)) as pool:
-        return list(pool.map(begin, range(len(things)), things))
+    with ThreadPoolExecutor(len(clients)) as pool:
+        return list(pool.map(begin, range(len(clients)), clients))
 
 
 # ---- Stock ----
 
 
-def test_a_cart_is_taken_whole_from_the_counts_of_the_other(stocks):
+def test_old_and_new_stocks_share_counts_and_take_carts_atomically(stocks):
     one, other = stocks
     assert other.add({"chair": 1, 7: 2}) == {"chair": 11, 7: 2}
     assert one.take({"chair": 4, "7": 1}) == {"chair": 7, "7": 1}
@@ -86,7 +86,7 @@ def test_a_cart_is_taken_whole_from_the_counts_of_the_other(stocks):
 
 
 @pytest.mark.parametrize("articles", [["table", 'sofa "Zoë"\n'], list(range(100))], ids=["short", "long"])
-def test_a_call_that_the_other_repeats_is_made_once(stocks, articles):
+def test_call_retried_by_the_other_version_is_applied_once(stocks, articles):
     one, other = stocks
     for call, quantity, left in [("add", 9, 9), ("take", 2, 7), ("reserve", 3, 4)]:
         cart = dict.fromkeys(articles, quantity)
@@ -99,7 +99,7 @@ def test_a_call_that_the_other_repeats_is_made_once(stocks, articles):
     assert one.available(articles[-1]) == 9
 
 
-def test_an_id_of_the_other_is_not_used_for_something_else(stocks):
+def test_id_used_by_the_other_version_rejects_a_different_call(stocks):
     one, other = stocks
     one.take({"chair": 2}, id="order", customer="ann")
 
@@ -110,7 +110,7 @@ def test_an_id_of_the_other_is_not_used_for_something_else(stocks):
     assert one.available("chair") == 8
 
 
-def test_a_reservation_of_the_other_is_respected_and_confirmed(stocks, valkey):
+def test_reservation_of_the_other_version_is_respected_and_confirmed(stocks, valkey):
     one, other = stocks
     one.reserve({"chair": 7}, id="order")
     assert refusal(OutOfStock, other.take, {"chair": 4}).short == {"chair": 1}
@@ -124,7 +124,7 @@ def test_a_reservation_of_the_other_is_respected_and_confirmed(stocks, valkey):
 
 
 @pytest.mark.parametrize("call", ["take", "reserve"])
-def test_an_order_of_the_other_is_cancelled_once(stocks, call):
+def test_order_of_the_other_version_is_cancelled_once(stocks, call):
     one, other = stocks
     getattr(one, call)({"chair": 7}, id="order")
 
@@ -135,7 +135,7 @@ def test_an_order_of_the_other_is_cancelled_once(stocks, call):
     assert one.available("chair") == 10
 
 
-def test_a_cancellation_stops_a_late_call_of_the_other(stocks):
+def test_cancel_prevents_a_late_take_by_the_other_version(stocks):
     one, other = stocks
     assert not one.cancel("order")
 
@@ -143,7 +143,7 @@ def test_a_cancellation_stops_a_late_call_of_the_other(stocks):
     assert one.available("chair") == 10
 
 
-def test_the_expired_goods_of_the_other_come_back_once(stocks):
+def test_expired_reservation_of_the_other_version_is_returned_once(stocks):
     one, other = stocks
     one.reserve({"chair": 2}, id="lasting")
     one.reserve({"chair": 7}, id="expiring", ttl=AT_ONCE, customer="ann", limit=7)
@@ -158,7 +158,7 @@ def test_the_expired_goods_of_the_other_come_back_once(stocks):
     assert other.available("chair") == 2
 
 
-def test_the_other_moves_the_end_of_a_reservation(stocks, valkey):
+def test_reservation_can_be_extended_by_the_other_version(stocks, valkey):
     one, other = stocks
     one.reserve({"chair": 7}, id="order", ttl="1h")
 
@@ -173,7 +173,7 @@ def test_the_other_moves_the_end_of_a_reservation(stocks, valkey):
     assert not raw(valkey, "EXISTS", HOLDS)
 
 
-def test_the_limit_of_a_customer_counts_the_orders_of_the_other(stocks):
+def test_customer_limit_counts_the_orders_of_both_versions(stocks):
     one, other = stocks
     ann = {"customer": "ann", "limit": 5}
     one.take({"chair": 2}, id="bought", **ann)
@@ -188,7 +188,7 @@ def test_the_limit_of_a_customer_counts_the_orders_of_the_other(stocks):
     assert other.take({"chair": 5}, customer="bob", limit=5) == {"chair": 0}
 
 
-def test_both_write_one_log_in_one_format(stocks, valkey):
+def test_both_versions_write_the_same_log_format(stocks, valkey):
     one, other = stocks
     other.take({"chair": 1}, id="a", customer="ann")
     one.reserve({"chair": 2}, id="b", customer="bob")
@@ -216,8 +216,8 @@ def test_both_write_one_log_in_one_format(stocks, valkey):
     ]
 
 
-def test_a_stock_waits_for_a_lock_of_the_other(both):
-    one, other = both
+def test_stock_waits_for_a_lock_held_by_the_other_version(factory_pair):
+    one, other = factory_pair
     lock = one("Lock", "lock:chair", 600)
     stock = other("Stock", lock="lock:{article}", blocking_timeout=0.01)
     stock.add({"chair": 10})
@@ -229,81 +229,81 @@ def test_a_stock_waits_for_a_lock_of_the_other(both):
     assert stock.take({"chair": 1}) == {"chair": 9}
 
 
-def test_old_and_new_sellers_together_sell_exactly_what_there_is(makers, valkey):
-    sellers = [make("Stock", log="changes") for make in makers]
+def test_old_and_new_sellers_together_sell_exactly_the_stock(factories, valkey):
+    sellers = [make("Stock", log="changes") for make in factories]
     sellers[0].add({"chair": 100, "table": 250})
 
     def sell(number, stock):
-        """Take and reserve in turn. Returns the orders that got their goods."""
+        """Alternate between take and reserve, and return the orders that succeeded."""
         sold = []
-        for turn in range(40):
-            order = f"{number}-{turn}"
-            call = stock.reserve if turn % 2 else stock.take
+        for attempt in range(40):
+            order = f"{number}-{attempt}"
+            call = stock.reserve if attempt % 2 else stock.take
             with suppress(OutOfStock):
                 call({"chair": 1, "table": 2}, id=order)
                 sold.append(order)
         return sold
 
-    sold = at_the_same_time(sell, sellers)
+    sold = run_concurrently(sell, sellers)
     assert sum(map(len, sold)) == 100
-    at_the_same_time(lambda number, stock: [stock.confirm(order) for order in sold[number - 1]], sellers)
+    run_concurrently(lambda number, stock: [stock.confirm(order) for order in sold[number - 1]], sellers)
 
     assert [(stock.available("chair"), stock.available("table")) for stock in sellers] == [(0, 50)] * 4
     sales = [entry["id"] for entry in logged(valkey) if entry["event"] in ("take", "confirm")]
     assert Counter(sales) == Counter(order for orders in sold for order in orders)
 
 
-def test_old_and_new_sellers_that_race_for_the_same_orders_make_each_change_once(makers):
-    sellers = [make("Stock") for make in makers]
+def test_old_and_new_sellers_that_race_for_the_same_orders_make_each_change_once(factories):
+    sellers = [make("Stock") for make in factories]
     sellers[0].add({"chair": 100})
     orders = range(30)
 
     def take(_, stock):
         return [stock.take({"chair": 2}, id=order)["chair"] for order in orders]
 
-    assert at_the_same_time(take, sellers) == [list(range(98, 38, -2))] * 4
+    assert run_concurrently(take, sellers) == [list(range(98, 38, -2))] * 4
 
-    cancelled = at_the_same_time(lambda _, stock: [stock.cancel(order) for order in orders], sellers)
-    assert [sum(answers) for answers in zip(*cancelled, strict=True)] == [1] * len(orders)
+    cancelled = run_concurrently(lambda _, stock: [stock.cancel(order) for order in orders], sellers)
+    assert [sum(results) for results in zip(*cancelled, strict=True)] == [1] * len(orders)
     assert sellers[1].available("chair") == 100
 
 
-def test_a_customer_gets_no_more_from_old_and_new_sellers_together(makers):
-    sellers = [make("Stock") for make in makers]
+def test_customer_limit_holds_across_concurrent_old_and_new_sellers(factories):
+    sellers = [make("Stock") for make in factories]
     sellers[0].add({"chair": 100})
 
     def buy(number, stock):
-        for turn in range(15):
-            call = stock.reserve if turn % 2 else stock.take
+        for attempt in range(15):
+            call = stock.reserve if attempt % 2 else stock.take
             with suppress(OverLimit):
-                call({"chair": 1}, id=f"{number}-{turn}", customer="ann", limit=25)
+                call({"chair": 1}, id=f"{number}-{attempt}", customer="ann", limit=25)
 
-    at_the_same_time(buy, sellers)
+    run_concurrently(buy, sellers)
     assert sellers[1].available("chair") == 75
 
 
 # ---- the calls that 0.1.0-4 does not have ----
 
-ANN = {"customer": "ann", "limit": 5}
+ANN_WITH_LIMIT = {"customer": "ann", "limit": 5}
 
 
 @pytest.fixture
-def old(makers):
+def old(factories):
     """The stock in the old release, with ten chairs and ten lamps."""
-    stock = makers[0]("Stock")
+    stock = factories[0]("Stock")
     stock.add({"chair": 10, "lamp": 10})
     return stock
 
 
 @pytest.fixture
-def new(makers):
+def new(factories):
     """The same stock in this release."""
-    return makers[1]("Stock")
+    return factories[1]("Stock")
 
 
 def test_the_orders_of_an_old_process_are_read_and_released(old, new):
-    old.take({"chair": 1}, id="sold", **ANN)
-    old.reserve({"chair": 3, "lamp": 1}, id="held", **ANN)
+    old.take({"chair": 1}, id="sold", **ANN_WITH_LIMIT)
+    old.reserve({"chair": 3, "lamp": 1}, id="held", **ANN_WITH_LIMIT)
     assert new.order("sold") == ("sold", "sold", {"chair": 1}, "ann", None)
     assert [order[:4] for order in new.reservations("lamp")] == [
         ("held", "reserved", {"chair": 3, "lamp": 1}, "ann")
@@ -316,15 +316,15 @@ def test_the_orders_of_an_old_process_are_read_and_released(old, new):
 
     assert refusal(OrderEnded, old.confirm, "held").state == "cancelled"
     assert refusal(OrderEnded, old.reserve, {"chair": 1}, id="late").state == "cancelled"
-    assert old.take({"chair": 4}, **ANN) == {"chair": 5}
+    assert old.take({"chair": 4}, **ANN_WITH_LIMIT) == {"chair": 5}
 
 
 @pytest.mark.parametrize("reserved_by", ["old", "new"])
 @pytest.mark.parametrize(("end", "lamps"), [("confirm", 5), ("cancel", 10), ("expire", 10)])
 def test_an_old_process_ends_a_changed_reservation(old, new, valkey, reserved_by, end, lamps):
-    (old if reserved_by == "old" else new).reserve({"chair": 3, "lamp": 1}, id="order", **ANN)
+    (old if reserved_by == "old" else new).reserve({"chair": 3, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
     new.change("order", {"lamp": 5})
-    assert refusal(OverLimit, old.take, {"lamp": 1}, **ANN).short == {"lamp": 1}
+    assert refusal(OverLimit, old.take, {"lamp": 1}, **ANN_WITH_LIMIT).short == {"lamp": 1}
 
     if end == "expire":
         old.extend("order", AT_ONCE)
@@ -332,38 +332,38 @@ def test_an_old_process_ends_a_changed_reservation(old, new, valkey, reserved_by
     else:
         getattr(old, end)("order")
 
-    assert old.take({"chair": 5}, **ANN) == {"chair": 5}
+    assert old.take({"chair": 5}, **ANN_WITH_LIMIT) == {"chair": 5}
     assert old.take({"lamp": 1}) == {"lamp": lamps - 1}
     assert new.counts(["chair", "lamp"]) == {"chair": (5, 0), "lamp": (lamps - 1, 0)}
     assert not raw(valkey, "EXISTS", HOLDS)
 
 
-def test_an_old_process_passes_on_the_limit_and_the_first_cart(old, new):
-    new.reserve({"chair": 1}, id="order", **ANN)
-    assert old.reserve({"chair": 1}, id="order", **ANN) == {"chair": 9}
+def test_old_process_preserves_the_limit_and_original_cart_of_an_order(old, new):
+    new.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT)
+    assert old.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT) == {"chair": 9}
     new.change("order", {"chair": 2})
 
     old.extend("order", "3h")
     assert refusal(OverLimit, new.change, "order", {"chair": 6}).short == {"chair": 1}
 
     old.confirm("order")
-    assert new.reserve({"chair": 1}, id="order", **ANN) == {"chair": 9}
-    assert refusal(OverLimit, new.take, {"chair": 4}, **ANN).short == {"chair": 1}
+    assert new.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT) == {"chair": 9}
+    assert refusal(OverLimit, new.take, {"chair": 4}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
 
 @pytest.mark.parametrize("sold_by", ["old", "new"])
-def test_an_old_process_cancels_only_what_a_refund_has_left(release, old, new, sold_by):
-    (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN)
+def test_old_process_cancels_only_the_unrefunded_items(release, old, new, sold_by):
+    (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
     new.refund("order", {"chair": 2, "lamp": 1}, id="return")
-    assert refusal(OverLimit, old.take, {"chair": 3}, **ANN).short == {"chair": 1}
-    if release == "0.1.0-4":  # it does not know the first cart of an order with a refund
-        refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN)
+    assert refusal(OverLimit, old.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 1}
+    if release == "0.1.0-4":  # this release does not know the original cart of a refunded order
+        refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
     refusal(OrderMismatch, old.cancel, "return")
 
     assert old.cancel("order")
 
     assert new.counts(["chair", "lamp"]) == {"chair": (10, 0), "lamp": (10, 0)}
-    assert old.take({"chair": 5}, **ANN) == {"chair": 5}
+    assert old.take({"chair": 5}, **ANN_WITH_LIMIT) == {"chair": 5}
 
 
 def test_an_old_process_sells_no_more_than_a_recount_has_found(old, new):
@@ -379,18 +379,18 @@ def test_an_old_process_sells_no_more_than_a_recount_has_found(old, new):
     assert old.take({"chair": 2}) == {"chair": 0}
 
 
-def test_an_old_process_counts_limits_from_a_reset(old, new):
-    old.take({"chair": 5}, id="earlier", **ANN)
+def test_old_process_respects_reset_limits(old, new):
+    old.take({"chair": 5}, id="earlier", **ANN_WITH_LIMIT)
     new.reset_limits()
-    assert old.take({"chair": 4}, **ANN) == {"chair": 1}
+    assert old.take({"chair": 4}, **ANN_WITH_LIMIT) == {"chair": 1}
 
     new.cancel("earlier")
 
     for stock in old, new:
-        assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN).short == {"chair": 1}
+        assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
 
-def test_an_old_process_does_not_return_goods_that_were_cleared(old, new, valkey, clock):
+def test_old_process_does_not_return_swept_items_again(old, new, valkey, clock):
     old.reserve({"chair": 7}, id="abandoned")
     expire(new, "abandoned")
     for _ in range(3):
@@ -403,24 +403,32 @@ def test_an_old_process_does_not_return_goods_that_were_cleared(old, new, valkey
     assert new.counts(["chair"]) == {"chair": (9, 1)}
 
 
-PICKLED = {"prefix": "shop:", "keep": "1h", "log": "changes", "lock": "lock:{article}", "blocking_timeout": 0}
+STOCK_OPTIONS = {
+    "prefix": "shop:",
+    "keep": "1h",
+    "log": "changes",
+    "lock": "lock:{article}",
+    "blocking_timeout": 0,
+}
 
 
-@pytest.mark.parametrize("options", [{}, PICKLED], ids=["defaults", "options"])
+@pytest.mark.parametrize("options", [{}, STOCK_OPTIONS], ids=["defaults", "options"])
 @pytest.mark.parametrize("loaded_by", ["old", "new"])
-def test_a_pickle_of_the_other_has_the_same_settings(old_processes, actors, valkey, options, loaded_by):
+def test_stock_pickled_by_the_other_version_keeps_its_settings(
+    old_processes, actors, valkey, options, loaded_by
+):
     process = old_processes[0]
     if loaded_by == "old":
         pickled = pickle.dumps(redbolt.Stock(valkey.url, node_timeout=10, **options))
         stock = process.create("pickle.loads", pickled)
     else:
-        made_there = process.create(
+        remote_factory = process.create(
             "functools.partial", redbolt.Stock, valkey.url, node_timeout=10, **options
         )
-        stock = made_there.__call__()  # the result travels as a pickle
+        stock = remote_factory.__call__()  # the result travels as a pickle
 
     stock.add({"chair": 3})
-    assert stock.reserve({"chair": 1}, id="order", **ANN) == {"chair": 2}
+    assert stock.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT) == {"chair": 2}
     stock.confirm("order")
 
     prefix = options.get("prefix", "stock:")
@@ -436,8 +444,8 @@ def test_a_pickle_of_the_other_has_the_same_settings(old_processes, actors, valk
 # ---- RateLimiter ----
 
 
-def test_limiters_share_one_window(both):
-    one, other = (make("RateLimiter", "sms", "100/min", "5/h", blocking=False) for make in both)
+def test_old_and_new_limiters_share_one_window(factory_pair):
+    one, other = (make("RateLimiter", "sms", "100/min", "5/h", blocking=False) for make in factory_pair)
     assert one.acquire(3)
     assert not other.acquire(3)
     assert other.acquire(2)
@@ -449,17 +457,17 @@ def test_limiters_share_one_window(both):
         assert 3000 < admission.retry_after <= 3600
 
 
-def test_a_limiter_waits_for_the_bookings_of_the_other(both):
-    one, other = (make("RateLimiter", "sms", (1, 0.05)) for make in both)
+def test_limiter_waits_for_the_bookings_of_the_other_version(factory_pair):
+    one, other = (make("RateLimiter", "sms", (1, 0.05)) for make in factory_pair)
 
-    began = time.time()  # the server's clock, by which it books
+    began = time.time()  # bookings use the server's wall clock
     for limiter in (one, other, one, other, one):
         assert limiter.acquire()
     assert time.time() - began >= 0.199
 
 
-def test_a_short_period_does_not_discard_the_bookings_of_the_other(both):
-    one, other = both
+def test_short_period_does_not_discard_the_bookings_of_the_other_version(factory_pair):
+    one, other = factory_pair
     hourly = one("RateLimiter", "sms", "12/h", blocking=False)
     brief = other("RateLimiter", "sms", (1, 0.001))
 
@@ -470,10 +478,10 @@ def test_a_short_period_does_not_discard_the_bookings_of_the_other(both):
     assert 3000 < hourly.acquire().retry_after <= 3600
 
 
-def test_old_and_new_callers_together_get_exactly_the_limit(makers):
-    limiters = [make("RateLimiter", "sms", "70/h", blocking=False) for make in makers]
+def test_old_and_new_callers_together_get_exactly_the_limit(factories):
+    limiters = [make("RateLimiter", "sms", "70/h", blocking=False) for make in factories]
 
-    granted = at_the_same_time(lambda _, limiter: sum(bool(limiter.acquire()) for _ in range(30)), limiters)
+    granted = run_concurrently(lambda _, limiter: sum(bool(limiter.acquire()) for _ in range(30)), limiters)
 
     assert sum(granted) == 70
     with pytest.raises(RateLimited), limiters[1]:
@@ -486,7 +494,7 @@ since_0_2_0 = pytest.mark.parametrize("release", old_release.since("0.2.0"), ind
 
 
 @since_0_2_0
-def test_the_changes_and_refunds_of_the_other_are_read_and_made_once(stocks):
+def test_change_and_refund_are_applied_once_across_versions(stocks):
     one, other = stocks
     one.reserve({"chair": 2}, id="order")
     other.change("order", {"chair": 4})
@@ -500,7 +508,7 @@ def test_the_changes_and_refunds_of_the_other_are_read_and_made_once(stocks):
 
 
 @since_0_2_0
-def test_a_recount_of_the_other_is_made_once(stocks):
+def test_set_retried_by_the_other_version_is_applied_once(stocks):
     one, other = stocks
     one.set({"chair": 5}, id="recount")
     other.take({"chair": 2})
@@ -509,7 +517,7 @@ def test_a_recount_of_the_other_is_made_once(stocks):
 
 
 @since_0_2_0
-def test_the_other_sells_what_an_adjustment_has_left_and_respects_its_id(stocks, request):
+def test_old_process_sees_an_adjustment_and_respects_its_id(stocks, request):
     new, old = stocks if "new first" in request.node.name else stocks[::-1]
     old.reserve({"chair": 2}, id="order")
     assert new.adjust({"chair": -7}, id="till") == {"chair": 1}
@@ -519,9 +527,9 @@ def test_the_other_sells_what_an_adjustment_has_left_and_respects_its_id(stocks,
 
 
 @since_0_2_0
-def test_limiters_share_their_quotas(both):
+def test_old_and_new_limiters_share_their_quotas(factory_pair):
     one, other = (
-        make("RateLimiter", "api", "9/h", quotas={"tokens": "5/h"}, blocking=False) for make in both
+        make("RateLimiter", "api", "9/h", quotas={"tokens": "5/h"}, blocking=False) for make in factory_pair
     )
     assert one.acquire(uses={"tokens": 4})
     assert not other.acquire(uses={"tokens": 2})
@@ -533,8 +541,8 @@ def test_limiters_share_their_quotas(both):
 
 
 @pytest.mark.parametrize("release", old_release.since("0.3.0"), indirect=True)
-def test_an_adjustment_of_the_other_is_made_once_and_logged_alike(both, valkey):
-    one, other = (make("Stock", log="changes") for make in both)
+def test_adjust_is_applied_once_and_logged_alike_by_both_versions(factory_pair, valkey):
+    one, other = (make("Stock", log="changes") for make in factory_pair)
     one.add({"chair": 10})
 
     for stock in one, other:

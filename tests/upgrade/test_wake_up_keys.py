@@ -11,7 +11,7 @@ from tests.support.doors import Front
 from tests.support.old_process import OldProcess
 from tests.support.requests import InBackground
 
-pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # needs git
 
 NAME = "order"
 LONG_TIMEOUTS = {
@@ -32,7 +32,7 @@ pickle.dump((QUEUE_LEAVE.variants[-1][1], (key, *keys_of_queue(key), *keys_of_do
 """
 
 
-class OldFront(Front):
+class OldReleaseHolders(Front):
     """Holders that release with the script and the key names of an earlier release."""
 
     def __init__(self, url, name, release):
@@ -49,7 +49,7 @@ def release(request):
     return request.param
 
 
-def take_turn(front, lock, *, pipelined, turns_left=10):
+def acquire_behind_holders(front, lock, *, pipelined, turns_left=10):
     front.line_up(turns_left, zeros="0" if pipelined else "")
     waiter = InBackground(lock.acquire)
     is_marked = front.await_waiter()
@@ -67,9 +67,9 @@ def take_turn(front, lock, *, pipelined, turns_left=10):
 
 def check_wakes_on_both_keys(front, lock):
     for _ in range(2):  # only a lock that has already queued pipelines its acquire
-        take_turn(front, lock, pipelined=False)
+        acquire_behind_holders(front, lock, pipelined=False)
     for turns_left in (10, 11):
-        take_turn(front, lock, pipelined=True, turns_left=turns_left)
+        acquire_behind_holders(front, lock, pipelined=True, turns_left=turns_left)
 
 
 def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
@@ -79,7 +79,7 @@ def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
     lock = redbolt.Lock(valkey.url, NAME, engine=engine_kind, thread_local=False)
 
     try:
-        with OldFront(valkey.url, NAME, release) as front:
+        with OldReleaseHolders(valkey.url, NAME, release) as front:
             check_wakes_on_both_keys(front, lock)
     finally:
         redbolt.close()

@@ -3,7 +3,7 @@
 import pytest
 
 from redbolt import SetupError, zookeeper
-from tests.jobs.test_step_down import LIMIT, TestOnEachBackend, call, election
+from tests.jobs.test_step_down import TIMEOUT, TestOnEachBackend, call, election
 
 __all__ = ["TestOnEachBackend", "election"]
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
@@ -19,6 +19,6 @@ def test_wait_reports_a_wrong_password(election, zookeepers):
     async def scenario(stand):
         me = await stand(client=zookeepers.url.replace("//", "//shop:wrong@") + "?sasl=DIGEST-MD5")
         with pytest.raises(SetupError, match="these credentials"):
-            await call(me.wait, LIMIT)
+            await call(me.wait, TIMEOUT)
 
     election(scenario)

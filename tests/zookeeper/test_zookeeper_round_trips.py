@@ -4,7 +4,7 @@ import pytest
 
 from redbolt import zookeeper
 from redbolt._zookeeper.session import Session
-from tests.round_trips.table import ON_ZOOKEEPER, PROMISED
+from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, ZOOKEEPER_ROW
 from tests.support.round_trips import Network
 from tests.support.zookeeper import ZooKeepers, require
 
@@ -43,5 +43,5 @@ def test_a_lock_takes_two_round_trips_even_if_its_folder_was_swept(people, opera
             if is_swept:
                 operator.delete("/redbolt/name")
             counts = [round_trips_after(seconds, call) for call in (lock.acquire, lock.release)]
-            assert sum(counts) == PROMISED[ON_ZOOKEEPER], (counts, seconds, is_swept)
+            assert sum(counts) == DOCUMENTED_ROUND_TRIPS[ZOOKEEPER_ROW], (counts, seconds, is_swept)
         zookeeper.close()

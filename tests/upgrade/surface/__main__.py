@@ -16,9 +16,9 @@ INTERNAL = re.compile(
     r"redbolt\.jobs\.job_lock|redbolt\.Lease\.(acquired_ns|begin_release|end|max_validity_ns|name_entry"
     r"|note_unanswered|receipt_key|renewal_terms|stop_renewal|token_exposed)"
 )
-"""Names without an underscore or documentation. Only what an earlier record says of them is promised."""
+"""Undocumented names without an underscore. They are stable only as far as an earlier record has them."""
 NOT_CONSTRUCTED = {"redbolt.Lease", "redbolt.Transaction", "redbolt.lease.State"}
-"""Classes whose objects programs only get from the library."""
+"""Classes that only the library instantiates."""
 
 
 def surface(root):
@@ -28,45 +28,49 @@ def surface(root):
     from tests.upgrade.surface import describe, project
 
     assert Path(describe.redbolt.__file__).is_relative_to(root), "another redbolt was imported"
-    modules, things, first = {}, {}, {}
+    modules, objects, first = {}, {}, {}
     for module in describe.modules():
         modules[module] = {}
         for name in describe.names(module):
-            thing = describe.find(f"{module}.{name}")
-            path = modules[module][name] = first.setdefault(id(thing), f"{module}.{name}")
-            things[path] = thing
+            obj = describe.find(f"{module}.{name}")
+            path = modules[module][name] = first.setdefault(id(obj), f"{module}.{name}")
+            objects[path] = obj
     for path in describe.SAMPLES:
         if (sample := describe.sample(path)) is not None:
-            things.setdefault(path, type(sample))
+            objects.setdefault(path, type(sample))
     return {
         "modules": modules,
         "imported with": describe.imported_with("redbolt", "redbolt.asyncio"),
         "things": {
-            path: described(path, things[path]) for path in sorted(things) if not INTERNAL.fullmatch(path)
+            path: describe_object(path, objects[path])
+            for path in sorted(objects)
+            if not INTERNAL.fullmatch(path)
         },
         "bench": {command: project.options(project.parser(command)) for command in project.commands()},
         "cli": project.cli(),
-        "make": project.making(root),
-        "installing": project.installing(root),
-        "environment": sorted(project.variables(root) & project.documented(root)),
+        "make": project.makefile_interface(root),
+        "installing": project.package_metadata(root),
+        "environment": sorted(project.variables(root) & project.documented_variables(root)),
     }
 
 
-def described(path, thing):
+def describe_object(path, obj):
     """Describe a class with a sample object, a function, or a value. If the path of a class contains a call,
     programs get its objects from that call, so its constructor is left out.
     """
     from tests.upgrade.surface import describe
 
-    if not inspect.isclass(thing):
-        return {"calls": describe.written(describe.ways_of(thing))}
-    members = describe.members(thing)
+    if not inspect.isclass(obj):
+        return {"calls": describe.format_signatures(describe.signatures_of(obj))}
+    members = describe.members(obj)
     found = {
-        "bases": describe.bases(thing),
-        "calls": [] if "(" in path or path in NOT_CONSTRUCTED else describe.written(describe.maker(thing)),
+        "bases": describe.bases(obj),
+        "calls": []
+        if "(" in path or path in NOT_CONSTRUCTED
+        else describe.format_signatures(describe.constructor_signatures(obj)),
         "members": {
-            name: describe.written(ways)
-            for name, ways in members.items()
+            name: describe.format_signatures(signatures)
+            for name, signatures in members.items()
             if not INTERNAL.fullmatch(f"{path}.{name}")
         },
     }

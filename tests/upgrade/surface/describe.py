@@ -31,10 +31,10 @@ ZOOKEEPER_URL = f"zookeeper://{ADDRESS}"
 DATABASE_URL = f"postgresql://{ADDRESS}/shop"
 URL = f"redis://{ADDRESS}"
 """No server listens there. Creating a lock sends nothing."""
-OWN = "an_attribute_of_ones_own"
+CUSTOM_ATTRIBUTE = "an_attribute_of_ones_own"
 """No object has this attribute, but a program may add it to one."""
 
-_SPECIAL = {
+_SPECIAL_METHODS = {
     f"__{name}__"
     for name in (
         "enter", "exit", "aenter", "aexit", "await", "iter", "next", "aiter", "anext", "len", "getitem",
@@ -42,7 +42,7 @@ _SPECIAL = {
     )
 }  # fmt: skip
 """Special methods that programs call, through Python's syntax or a built-in function."""
-_OF_REDIS = {"args", *vars(redis.RedisError())}  # differ between versions of redis-py
+_REDIS_ERROR_ATTRIBUTES = {"args", *vars(redis.RedisError())}  # differ between versions of redis-py
 
 
 def is_public(path):
@@ -50,9 +50,9 @@ def is_public(path):
     return not any(part.startswith("_") for part in path.split("."))
 
 
-def is_ours(thing):
+def is_ours(obj):
     """Whether a class or function belongs to this package."""
-    return str(getattr(thing, "__module__", "")).partition(".")[0] == "redbolt"
+    return str(getattr(obj, "__module__", "")).partition(".")[0] == "redbolt"
 
 
 # ---- names ----
@@ -66,9 +66,11 @@ def modules():
 
 def names(module):
     """The names that a module offers: its ``__all__``, or else the names that this package defines."""
-    there = vars(import_module(module))
-    every = there.get("__all__") or [name for name in there if is_public(name) and is_ours(there[name])]
-    return sorted({*every, *({"__version__"} & there.keys())})
+    namespace = vars(import_module(module))
+    exported = namespace.get("__all__") or [
+        name for name in namespace if is_public(name) and is_ours(namespace[name])
+    ]
+    return sorted({*exported, *({"__version__"} & namespace.keys())})
 
 
 def find(path):
@@ -97,21 +99,21 @@ def imported_with(*modules):
 # ---- calls ----
 
 
-def is_called(thing):
+def is_function(obj):
     """Whether it is a function or a method."""
-    cached = isinstance(thing, functools._lru_cache_wrapper)
-    return cached or inspect.isfunction(thing) or inspect.ismethod(thing)
+    cached = isinstance(obj, functools._lru_cache_wrapper)
+    return cached or inspect.isfunction(obj) or inspect.ismethod(obj)
 
 
-def calls(function):
+def overload_signatures(function):
     """The signatures of a callable, one for each overload, each with whether the result must be awaited."""
-    ways = []
+    signatures = []
     for each in typing.get_overloads(function) or [function]:
         found = inspect.signature(each)
         awaited = inspect.iscoroutinefunction(each) or str(found.return_annotation).startswith("Coroutine")
         bare = [_recordable(parameter) for parameter in found.parameters.values()]
-        ways.append((inspect.Signature(bare), awaited))
-    return ways
+        signatures.append((inspect.Signature(bare), awaited))
+    return signatures
 
 
 def _recordable(parameter):
@@ -125,12 +127,12 @@ def _recordable(parameter):
     return parameter.replace(annotation=parameter.empty, default=default)
 
 
-def written(ways):
+def format_signatures(signatures):
     """Signatures as text."""
-    return [f"{'async ' if awaited else ''}{found}" for found, awaited in ways]
+    return [f"{'async ' if awaited else ''}{found}" for found, awaited in signatures]
 
 
-def read(texts):
+def parse_signatures(texts):
     """The signatures that were recorded as text."""
     bare = [text.removeprefix("async ") for text in texts]
     found = [inspect.signature(eval(f"lambda {text[1:-1]}: None")) for text in bare]
@@ -146,48 +148,50 @@ def bases(kind):
     return [path for path in paths if is_public(path) and not path.startswith(("abc.", "typing."))]
 
 
-def maker(kind):
+def constructor_signatures(kind):
     """The signatures of a class's constructor; none if the class inherits it from another package."""
     owner = next(base for base in kind.__mro__ if {"__init__", "__new__"} & vars(base).keys())
-    return calls(kind) if is_ours(owner) else []
+    return overload_signatures(kind) if is_ours(owner) else []
 
 
 def members(kind):
     """The members that a class has from this package, each with its signatures; none for a value."""
     defined = sorted({name for base in kind.__mro__ if is_ours(base) for name in vars(base)})
-    wanted = [name for name in defined if (is_public(name) or name in _SPECIAL) and hasattr(kind, name)]
-    return {name: ways_of(getattr(kind, name)) for name in wanted}
+    wanted = [
+        name for name in defined if (is_public(name) or name in _SPECIAL_METHODS) and hasattr(kind, name)
+    ]
+    return {name: signatures_of(getattr(kind, name)) for name in wanted}
 
 
-def ways_of(thing):
+def signatures_of(obj):
     """The signatures of a callable; none for a value."""
-    return calls(thing) if is_called(thing) else []
+    return overload_signatures(obj) if is_function(obj) else []
 
 
-def attributes(thing):
+def attributes(obj):
     """The attributes of an object that are values. For each name: its text, if it is a number or a word, and
     whether a program can set it.
     """
     found = {}
-    for name in filter(is_public, dir(thing)):
-        if name in _OF_REDIS:
+    for name in filter(is_public, dir(obj)):
+        if name in _REDIS_ERROR_ATTRIBUTES:
             continue
         try:
-            value = getattr(thing, name)
+            value = getattr(obj, name)
         except Exception:  # reading it would send a command to a server
             found[name] = "", False
             continue
         plain = value is None or isinstance(value, (bool, int, float)) or value == ""
         if plain or not callable(value):
             word = isinstance(value, str) and value.isidentifier()
-            found[name] = repr(value) if plain or word else "", _can_set(thing, name, value)
-    found[OWN] = "", _can_set(thing, OWN, None)
+            found[name] = repr(value) if plain or word else "", _can_set(obj, name, value)
+    found[CUSTOM_ATTRIBUTE] = "", _can_set(obj, CUSTOM_ATTRIBUTE, None)
     return found
 
 
-def _can_set(thing, name, value):
+def _can_set(obj, name, value):
     try:
-        setattr(thing, name, value)
+        setattr(obj, name, value)
     except (AttributeError, TypeError):  # TypeError: a frozen data class with slots
         return False
     return True
@@ -199,8 +203,8 @@ def sample(path):
     return None if make is None or kind is None else make(kind)
 
 
-def _lock(face):
-    return face(URL, "name")
+def _lock(lock_class):
+    return lock_class(URL, "name")
 
 
 def _error(kind):
@@ -224,7 +228,7 @@ def _closed(leader):
     return leader
 
 
-def _beside(kind, name):
+def _class_in_same_api(kind, name):
     """The class with this name in the same API as ``kind``: for threads or for tasks."""
     return find(f"redbolt.asyncio.{name}" if "asyncio" in kind.__module__ else f"redbolt.{name}")
 
@@ -234,7 +238,7 @@ _IN_BOTH_APIS = {
     "FairLock": _lock,
     "FencedLock": _lock,
     "Lock().transaction()": lambda kind: _lock(kind).transaction("key"),
-    "MultiLock": lambda kind: kind(_lock(_beside(kind, "Lock"))),
+    "MultiLock": lambda kind: kind(_lock(_class_in_same_api(kind, "Lock"))),
     "PlainSemaphore": _lock,
     "RateLimiter": lambda kind: kind(URL, "name", "10/s"),
     "ReadWriteLock": _lock,
@@ -243,17 +247,17 @@ _IN_BOTH_APIS = {
     "Stock": lambda kind: kind(URL),
     "read_write.ReadLock": _lock,
     "read_write.WriteLock": _lock,
-    "servers.Servers": lambda kind: _beside(kind, "connect")(URL),
+    "servers.Servers": lambda kind: _class_in_same_api(kind, "connect")(URL),
     "sql.Lock": _on_database,
-    "sql.MultiLock": lambda kind: kind(_on_database(_beside(kind, "sql.Lock"))),
+    "sql.MultiLock": lambda kind: kind(_on_database(_class_in_same_api(kind, "sql.Lock"))),
     "sql.ReentrantLock": _on_database,
-    "sql.Servers": lambda kind: _beside(kind, "connect")(DATABASE_URL),
+    "sql.Servers": lambda kind: _class_in_same_api(kind, "connect")(DATABASE_URL),
     "zookeeper.Lock": _on_zookeeper,
-    "zookeeper.MultiLock": lambda kind: kind(_on_zookeeper(_beside(kind, "zookeeper.Lock"))),
+    "zookeeper.MultiLock": lambda kind: kind(_on_zookeeper(_class_in_same_api(kind, "zookeeper.Lock"))),
     "zookeeper.ReadWriteLock": _on_zookeeper,
     "zookeeper.ReentrantLock": _on_zookeeper,
     "zookeeper.Semaphore": lambda kind: _on_zookeeper(kind, 2),
-    "zookeeper.Servers": lambda kind: _beside(kind, "connect")(ZOOKEEPER_URL),
+    "zookeeper.Servers": lambda kind: _class_in_same_api(kind, "connect")(ZOOKEEPER_URL),
 }
 
 SAMPLES = {
@@ -265,12 +269,12 @@ SAMPLES = {
     "redbolt.Grant": lambda kind: kind(validity=False, token=None, validity_ms=0, servers=0),
     "redbolt.Holder": lambda kind: kind(b"token"),
     "redbolt.Lock": _lock,
-    "redbolt.Lock().waiting": lambda face: _lock(face).waiting,
+    "redbolt.Lock().waiting": lambda lock_class: _lock(lock_class).waiting,
     "redbolt.LockError": _error,
     "redbolt.LockLost": _error,
     "redbolt.LockNotOwned": _error,
     "redbolt.LockTimeout": _error,
-    "redbolt.Locker": lambda face: face(URL),
+    "redbolt.Locker": lambda lock_class: lock_class(URL),
     "redbolt.Lost": lambda kind: redbolt.Lock(URL, "name").lost,
     "redbolt.Member": lambda kind: kind("key", "name"),
     "redbolt.Node": lambda kind: kind(),
@@ -281,7 +285,7 @@ SAMPLES = {
     "redbolt.OutcomeUnknown": _error,
     "redbolt.OverLimit": _error,
     "redbolt.RateLimited": _error,
-    "redbolt.RedLock": lambda face: face([URL], "name"),
+    "redbolt.RedLock": lambda lock_class: lock_class([URL], "name"),
     "redbolt.ReentrantLock": _lock,
     "redbolt.ReleaseUnconfirmed": _error,
     "redbolt.ResultUnavailable": _error,
@@ -291,15 +295,15 @@ SAMPLES = {
     "redbolt.TransactionError": _error,
     "redbolt.admin.Held": lambda kind: kind("name", "node"),
     "redbolt.asyncio.Lock": _lock,
-    "redbolt.asyncio.Lock().guard()": lambda face: _lock(face).guard(),
-    "redbolt.asyncio.Locker": lambda face: face(URL),
+    "redbolt.asyncio.Lock().guard()": lambda lock_class: _lock(lock_class).guard(),
+    "redbolt.asyncio.Locker": lambda lock_class: lock_class(URL),
     "redbolt.asyncio.Lost": lambda kind: redbolt.asyncio.Lock(URL, "name").lost,
-    "redbolt.asyncio.RedLock": lambda face: face([URL], "name"),
+    "redbolt.asyncio.RedLock": lambda lock_class: lock_class([URL], "name"),
     "redbolt.asyncio.ReentrantLock": _lock,
     "redbolt.asyncio.election.Leader": _lock,
     "redbolt.asyncio.sql.Lost": lambda kind: _loss_on_database("redbolt.asyncio.sql.Lock"),
-    "redbolt.compat.redis_py.AsyncLock": lambda face: face(redis.asyncio.from_url(URL), "name"),
-    "redbolt.compat.redis_py.Lock": lambda face: face(redis.from_url(URL), "name"),
+    "redbolt.compat.redis_py.AsyncLock": lambda lock_class: lock_class(redis.asyncio.from_url(URL), "name"),
+    "redbolt.compat.redis_py.Lock": lambda lock_class: lock_class(redis.from_url(URL), "name"),
     "redbolt.election.Leader": lambda kind: _closed(_lock(kind)),
     "redbolt.local.LocalCluster": lambda kind: kind(),
     "redbolt.local.LocalNode": lambda kind: kind(

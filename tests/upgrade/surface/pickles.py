@@ -21,7 +21,7 @@ def in_both_apis(*calls):
     return [f"{module}.{call}" for module in ("redbolt", "redbolt.asyncio") for call in calls]
 
 
-def by_clients(call):
+def locks_for_each_client(call):
     """A lock on this client, for redis-py and valkey-py, for threads and tasks. ``{}`` is Redis or Valkey."""
     return [
         f"redbolt{api}.Lock({library}{api}.{call.format(library.title())}, 'name')"
@@ -33,7 +33,7 @@ def by_clients(call):
 BY_URL = in_both_apis("Lock(url, 'name')")
 LOCKS = [
     *BY_URL,
-    *by_clients("from_url(url)"),
+    *locks_for_each_client("from_url(url)"),
     *in_both_apis(
         "Lock(url, b'name', 7, prefix='shop:', fence=True, renew=True, max_hold=60, retry=redbolt.Retry(2))",
         "Lock(url, 'name', confirm_release=False)",
@@ -66,7 +66,7 @@ SERVERS = in_both_apis("connect(url, prefix='shop:')")
 STOCKS = in_both_apis(
     "Stock(url, 'shop:', keep='1h', log='changes', lock='lock:{article}', blocking_timeout=0, node_timeout=5)"
 )
-USUAL_STOCKS = [
+DEFAULT_STOCKS = [
     *in_both_apis("Stock(url, node_timeout=5)", "connect(url, prefix='shop:').stock(node_timeout=5)"),
     "redbolt.Stock(redis.from_url(url), node_timeout=5)",
     "redbolt.asyncio.Stock(valkey.asyncio.from_url(url), node_timeout=5)",
@@ -78,8 +78,8 @@ RATE_LIMITERS = in_both_apis(
 LIMITERS_WITH_QUOTAS = in_both_apis(
     "RateLimiter(url, 'name', '9/h', quotas={'tokens': '5/h'}, blocking=False)"
 )
-BEHIND_SENTINEL = [*BY_URL, *by_clients("Sentinel([(host, port)]).master_for('main')")]
-IN_CLUSTER = [*BY_URL, *by_clients("cluster.{}Cluster(host, port)")]
+BEHIND_SENTINEL = [*BY_URL, *locks_for_each_client("Sentinel([(host, port)]).master_for('main')")]
+IN_CLUSTER = [*BY_URL, *locks_for_each_client("cluster.{}Cluster(host, port)")]
 ON_ZOOKEEPER = in_both_apis(
     "zookeeper.Lock(url, 'name')",
     "zookeeper.ReentrantLock(url, 'name')",
@@ -160,7 +160,7 @@ VALKEY_STOCK_ERROR = "raised_by(redbolt.Stock(valkey.from_url(url), node_timeout
 ON_ONE_NODE = [
     *LOCKS, *READ_WRITE_LOCKS, *READ_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *LOCKERS, *SERVERS, *UNCONNECTED,
     *ZOOKEEPER_SERVERS, *ZOOKEEPER_READ_WRITE_LOCKS, *VALUES, HOLDER, LOST, *UNSTARTED, *ERRORS, VALKEY_ERROR,
-    *STOCKS, *USUAL_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
+    *STOCKS, *DEFAULT_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
 ]  # fmt: skip
 
 NEW_IN_0_6_0 = ("confirm_reentry=",)
@@ -189,7 +189,7 @@ CANNOT_PICKLE = {
 """Parts of the expressions whose objects a release does not have, or cannot pickle."""
 
 
-def of_release(release, expressions):
+def supported_by_release(release, expressions):
     """The expressions whose objects this release can pickle."""
     return [each for each in expressions if not any(part in each for part in CANNOT_PICKLE.get(release, ()))]
 

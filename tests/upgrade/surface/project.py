@@ -10,14 +10,14 @@ from unittest.mock import patch
 from bench.__main__ import main
 from tests.upgrade.surface import describe
 
-_READ = re.compile(r"""(?:environ(?:ment)?(?:\.get\(|\[)|envvar=)"(REDBOLT_\w+)""")
+_ENV_LOOKUP = re.compile(r"""(?:environ(?:ment)?(?:\.get\(|\[)|envvar=)"(REDBOLT_\w+)""")
 _SWITCH = re.compile(r"""switch\("(\w+)"\)""")
 
 
 # ---- python -m bench ----
 
 
-class _Found(BaseException):
+class _ParserCaptured(BaseException):
     """Carries the parser out of the command."""
 
 
@@ -25,12 +25,12 @@ def parser(command):
     """The argument parser of ``python -m bench COMMAND``. An empty command is the benchmark itself."""
 
     def stop(parser, *arguments, **more):
-        raise _Found(parser)
+        raise _ParserCaptured(parser)
 
     with patch.object(argparse.ArgumentParser, "parse_known_args", stop):
         try:
             main(command.split())
-        except _Found as found:
+        except _ParserCaptured as found:
             return found.args[0]
     raise AssertionError(f"python -m bench {command} reads no options")
 
@@ -42,28 +42,30 @@ def commands():
 
 def options(parser):
     """The defaults of all options, and the accepted spellings of each option."""
-    defaults, ways = {}, []
+    defaults, spellings = {}, []
     for action in parser._actions:
         if isinstance(action, argparse._HelpAction):
             continue
         for option in action.option_strings or [""]:
             defaults[option or action.dest] = repr(action.default)
             if action.nargs in (0, "*", "?"):
-                ways.append(option)
+                spellings.append(option)
             if action.nargs != 0:
                 sample = (
-                    "pure" if action.metavar in ("REGEX", "ROW") and refusal(parser, f"{option} 1") else "1"
+                    "pure"
+                    if action.metavar in ("REGEX", "ROW") and parse_error(parser, f"{option} 1")
+                    else "1"
                 )
-                ways += [f"{option} {choice}".strip() for choice in action.choices or [sample]]
-    return {"defaults": defaults, "ways": sorted(filter(None, ways))}
+                spellings += [f"{option} {choice}".strip() for choice in action.choices or [sample]]
+    return {"defaults": defaults, "ways": sorted(filter(None, spellings))}
 
 
-def refusal(parser, way):
+def parse_error(parser, spelling):
     """The error message for an option in one of these spellings; empty if it is accepted."""
-    told = []
-    parser.error = told.append  # error() would end the process
-    parser.parse_args(way.split())
-    return "; ".join(told)
+    errors = []
+    parser.error = errors.append  # error() would end the process
+    parser.parse_args(spelling.split())
+    return "; ".join(errors)
 
 
 # ---- the command redbolt ----
@@ -107,7 +109,7 @@ def _parameters(command):
 # ---- files ----
 
 
-def installing(root):
+def package_metadata(root):
     """The extras and commands that can be installed, and the required versions."""
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
     return {
@@ -117,7 +119,7 @@ def installing(root):
     }
 
 
-def making(root):
+def makefile_interface(root):
     """The make targets, and the variables that can be set for make."""
     text = (root / "Makefile").read_text()
     targets = " ".join(re.findall(r"^\.PHONY:(.*)", text, re.MULTILINE)).split()
@@ -129,10 +131,10 @@ def variables(root):
     folders = [root / "src", root / "bench", root / "tests"]
     files = [root / "setup.py", *(file for folder in folders for file in folder.rglob("*.py"))]
     text = "\n".join(file.read_text() for file in files)
-    return {*_READ.findall(text), *(f"REDBOLT_{name}" for name in _SWITCH.findall(text))}
+    return {*_ENV_LOOKUP.findall(text), *(f"REDBOLT_{name}" for name in _SWITCH.findall(text))}
 
 
-def documented(root):
+def documented_variables(root):
     """The environment variables that the documentation mentions."""
     files = [root / "setup.py", *root.glob("*.md"), *(root / "docs").rglob("*.md")]
     return set(re.findall(r"REDBOLT_[A-Z_]+", "\n".join(file.read_text() for file in files)))

@@ -1,4 +1,4 @@
-"""Throwaway servers: their functions, and that no process or file of them is left behind."""
+"""`LocalNodes` starts throwaway servers, and leaves no process or file behind."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.support.processes import is_running
 SRC = str(Path(local.__file__).parents[1])
 
 
-def installed(engine_kind: str) -> bool:
+def is_installed(engine_kind: str) -> bool:
     try:
         find_server(engine_kind)
     except FileNotFoundError:
@@ -38,7 +38,7 @@ def installed(engine_kind: str) -> bool:
 @pytest.fixture(params=["valkey", pytest.param("redis", marks=pytest.mark.optional)])
 def engine_kind(request: pytest.FixtureRequest) -> str:
     engine_kind: str = request.param
-    if not installed(engine_kind):
+    if not is_installed(engine_kind):
         pytest.skip(f"no {engine_kind} server is installed")
     return engine_kind
 
@@ -49,7 +49,7 @@ def node() -> Iterator[LocalNode]:
         yield nodes[0]
 
 
-def answers(node: LocalNode) -> bool:
+def answers_ping(node: LocalNode) -> bool:
     try:
         with socket.create_connection((node.host, node.port), 0.1) as connection:
             connection.sendall(b"PING\r\n")
@@ -65,7 +65,9 @@ def run_script(body: str) -> subprocess.Popen[str]:
     return subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE, text=True, env=env)
 
 
-REPORT = "print(os.path.dirname(nodes[0].unix_path), *[node.pid for node in nodes], flush=True)"
+PRINT_FOLDER_AND_PIDS = (
+    "print(os.path.dirname(nodes[0].unix_path), *[node.pid for node in nodes], flush=True)"
+)
 
 
 def read_report(process: subprocess.Popen[str]) -> tuple[str, list[int]]:
@@ -81,7 +83,7 @@ def assert_gone(folder: str, pids: list[int]) -> None:
     eventually(lambda: not os.path.exists(folder), what="the folder is removed")
 
 
-def test_five_nodes_answer_on_both_addresses(engine_kind: str) -> None:
+def test_five_nodes_answer_on_tcp_and_unix_sockets(engine_kind: str) -> None:
     with LocalNodes(5, server=engine_kind) as nodes:
         assert len(nodes) == len(set(nodes)) == 5
         assert len({node.port for node in nodes}) == len({node.pid for node in nodes}) == 5
@@ -103,7 +105,7 @@ def test_the_version_matches_the_server_info(engine_kind: str) -> None:
         assert nodes[0].version == server_version(find_server(engine_kind))
 
 
-def test_paused_node_keeps_connections_and_runs_what_it_got(engine_kind: str) -> None:
+def test_paused_node_keeps_its_connections_and_runs_queued_commands_on_resume(engine_kind: str) -> None:
     with (
         LocalNodes(server=engine_kind) as nodes,
         socket.create_connection(("127.0.0.1", nodes[0].port)) as client,
@@ -122,14 +124,14 @@ def test_paused_node_keeps_connections_and_runs_what_it_got(engine_kind: str) ->
         assert raw(nodes[0], "GET", "name") == b"value"
 
 
-def test_pause_knows_of_signals_sent_by_others(node: LocalNode) -> None:
+def test_pause_works_after_an_external_sigcont(node: LocalNode) -> None:
     node.pause()
     os.kill(node.pid, signal.SIGCONT)
-    eventually(lambda: answers(node))
+    eventually(lambda: answers_ping(node))
     node.pause()
-    assert not answers(node)
+    assert not answers_ping(node)
     node.resume()
-    assert eventually(lambda: answers(node))
+    assert eventually(lambda: answers_ping(node))
 
 
 def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(engine_kind: str) -> None:
@@ -153,7 +155,7 @@ def test_killed_node_refuses_and_starts_again_empty_on_the_same_addresses(engine
         assert nodes[1].alive
 
 
-def test_start_with_aof_keeps_the_data_or_not(engine_kind: str) -> None:
+def test_restart_with_aof_keeps_the_data_unless_empty_is_set(engine_kind: str) -> None:
     with LocalNodes(server=engine_kind, aof=True) as nodes:
         node = nodes[0]
         for number in range(100):
@@ -166,14 +168,14 @@ def test_start_with_aof_keeps_the_data_or_not(engine_kind: str) -> None:
         assert raw(node, "DBSIZE") == 0
 
 
-def test_start_refuses_what_cannot_be(node: LocalNode) -> None:
+def test_start_raises_if_already_running_or_asked_to_keep_data_without_aof(node: LocalNode) -> None:
     with pytest.raises(RuntimeError, match="kill"):
         node.start()
     node.kill()
     with pytest.raises(ValueError, match="aof=True"):
         node.start(empty=False)
     node.start(empty=True)
-    assert answers(node)
+    assert answers_ping(node)
 
 
 def test_restart_on_a_port_in_use_fails_with_the_log() -> None:
@@ -184,39 +186,43 @@ def test_restart_on_a_port_in_use_fails_with_the_log() -> None:
                 nodes[0].start()
 
 
-def test_first_start_moves_on_from_a_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_start_picks_another_port_if_its_port_is_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         free = [other.getsockname()[1], other.getsockname()[1]]
         choose = node_module.free_port
         monkeypatch.setattr(node_module, "free_port", lambda taken: free.pop() if free else choose(taken))
         with LocalNodes(2) as nodes:
-            assert all(map(answers, nodes))
+            assert all(map(answers_ping, nodes))
             assert nodes[0].port != nodes[1].port
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("which", ["TLS", "cluster"])
-def test_first_start_moves_on_from_a_second_port_in_use(which: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if which == "TLS" and not installed("redis"):
+def test_first_start_picks_another_port_if_its_tls_or_cluster_port_is_in_use(
+    which: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if which == "TLS" and not is_installed("redis"):
         pytest.skip("no server with TLS is installed")
     with socket.create_server(("127.0.0.1", 0)) as other:
-        choose, asked = node_module.free_port, count()
+        choose, call_numbers = node_module.free_port, count()
         used = other.getsockname()[1]
         monkeypatch.setattr(
-            node_module, "free_port", lambda taken: used if next(asked) == 1 else choose(taken)
+            node_module, "free_port", lambda taken: used if next(call_numbers) == 1 else choose(taken)
         )
         with LocalNodes(tls=True, server="redis") if which == "TLS" else LocalCluster(1, 0) as nodes:
-            assert answers(nodes[0])
+            assert answers_ping(nodes[0])
 
 
-def test_first_start_moves_on_from_the_usual_cluster_port_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_start_picks_another_port_if_the_default_cluster_bus_port_is_in_use(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     choose = node_module.free_port
     port = next(port for port in iter(free_port, None) if port > 12_000) - 10_000
     ports = [port]
     monkeypatch.setattr(node_module, "free_port", lambda taken: ports.pop() if ports else choose(taken))
     with socket.create_server(("127.0.0.1", port + 10_000)):
         with LocalNodes(config=("--cluster-enabled", "yes")) as nodes:
-            assert answers(nodes[0])
+            assert answers_ping(nodes[0])
             assert nodes[0].port != port
 
 
@@ -232,14 +238,14 @@ def test_a_cluster_starts_on_servers_that_cannot_choose_their_cluster_port(tmp_p
         assert len(raw(cluster[0].url, "CLUSTER", "SLOTS")) == 3
 
 
-def test_a_port_of_the_options_that_is_in_use_is_reported() -> None:
+def test_explicitly_configured_port_in_use_raises() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = str(other.getsockname()[1])
         with pytest.raises(RuntimeError, match=f":{port}: bind: Address already in use"):
             LocalNodes(config=("--port", port)).__enter__()
 
 
-def test_options_are_words() -> None:
+def test_config_must_be_a_sequence_of_arguments_not_a_string() -> None:
     with LocalNodes(config=("--maxmemory", 7_000_000)) as nodes:  # type: ignore[arg-type]
         assert raw(nodes[0].url, "CONFIG", "GET", "maxmemory")[1] == b"7000000"
     with pytest.raises(TypeError, match=r"such as \['--maxmemory', '7mb'\]"):
@@ -255,7 +261,7 @@ def test_password_is_needed_and_in_the_urls(engine_kind: str) -> None:
             raw(f"redis://127.0.0.1:{nodes[0].port}", "PING")
 
 
-def test_config_comes_last_and_wins() -> None:
+def test_config_overrides_the_default_server_options() -> None:
     with LocalNodes(config=("--maxmemory", "7mb", "--appendfsync", "always")) as nodes:
         settings = redis.Redis.from_url(nodes[0].url, decode_responses=True)
         assert settings.config_get("maxmemory") == {"maxmemory": str(7 << 20)}
@@ -271,13 +277,15 @@ def test_server_that_cannot_start_shows_its_log(monkeypatch: pytest.MonkeyPatch)
         assert os.listdir(folder) == []
 
 
-def test_long_path_of_temporary_files_is_no_trouble(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unix_socket_works_with_a_long_temp_directory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / ("long" * 30)))
     with LocalNodes() as nodes:
         assert raw(nodes[0].unix_url, "PING")
 
 
-def test_folder_that_cannot_be_made_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_the_temp_directory_that_cannot_be_created(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", "/no/such/folder")
     with pytest.raises(RuntimeError, match="No such file or directory: '/no/such/folder/redbolt-"):
         LocalNodes().__enter__()
@@ -300,12 +308,12 @@ def test_the_error_for_a_missing_server_explains_how_to_install_one(monkeypatch:
         LocalNodes().__enter__()
 
 
-def test_no_nodes_is_an_error() -> None:
+def test_zero_nodes_raises_value_error() -> None:
     with pytest.raises(ValueError):
         LocalNodes(0)
 
 
-def test_nodes_outside_the_block() -> None:
+def test_nodes_are_usable_only_inside_their_with_block() -> None:
     nodes = LocalNodes(2)
     with pytest.raises(RuntimeError, match="with LocalNodes"):
         nodes[0]
@@ -316,7 +324,7 @@ def test_nodes_outside_the_block() -> None:
     with pytest.raises(RuntimeError, match="closed"):
         first.start()
     with nodes:
-        assert answers(nodes[1])
+        assert answers_ping(nodes[1])
 
 
 def test_leaving_the_block_cleans_up_paused_and_killed_nodes(engine_kind: str) -> None:
@@ -339,7 +347,7 @@ def test_nodes_are_cleaned_up_if_the_parent_exits_inside_the_block(end: str) -> 
         nodes = LocalNodes(3, aof=True)
         nodes.__enter__()
         nodes[0].pause()
-        {REPORT}
+        {PRINT_FOLDER_AND_PIDS}
         {end}
 """
     with run_script(body) as process:
@@ -353,7 +361,7 @@ def test_nodes_are_cleaned_up_if_the_parent_exits_inside_the_block(end: str) -> 
 def test_nodes_are_cleaned_up_if_the_parent_is_killed_but_its_children_live() -> None:
     body = f"""
         with LocalNodes(2) as nodes:
-            {REPORT}
+            {PRINT_FOLDER_AND_PIDS}
             for fork in (os.fork, __import__("ctypes").CDLL(None).fork):  # the latter skips Python's hooks
                 pid = fork()
                 if pid == 0:
@@ -374,10 +382,10 @@ def test_nodes_are_cleaned_up_if_the_parent_is_killed_but_its_children_live() ->
 
 
 @pytest.mark.slow
-def test_end_of_a_forked_child_stops_nothing() -> None:
+def test_exit_of_a_forked_child_does_not_stop_the_servers() -> None:
     body = f"""
         with LocalNodes(2) as nodes:
-            {REPORT}
+            {PRINT_FOLDER_AND_PIDS}
             pid = os.fork()
             if pid == 0:
                 nodes[0].url
@@ -403,7 +411,7 @@ def test_terminal_interrupt_reaches_only_the_parent() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # it may be ignored in this process
         try:
             with LocalNodes(2) as nodes:
-                {REPORT}
+                {PRINT_FOLDER_AND_PIDS}
                 time.sleep(60)
         except KeyboardInterrupt:
             print("interrupted")
@@ -419,7 +427,7 @@ def test_terminal_interrupt_reaches_only_the_parent() -> None:
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
-def test_death_of_the_supervisor_is_survived(signum: int) -> None:
+def test_nodes_are_cleaned_up_after_the_supervisor_is_killed(signum: int) -> None:
     nodes = LocalNodes(2)
     with nodes:
         folder, pids = os.path.dirname(nodes[0].unix_path), [node.pid for node in nodes]
@@ -454,7 +462,7 @@ def test_importing_does_not_need_pytest_or_redis_servers() -> None:
 
 
 @pytest.mark.slow
-def test_ready_fixtures(tmp_path: Path) -> None:
+def test_pytest_plugin_provides_the_node_fixtures(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(
         textwrap.dedent("""
             pytest_plugins = ["redbolt.pytest_plugin"]

@@ -1,4 +1,4 @@
-"""How limits are read, and which names are taken for a limit."""
+"""Parsing of limits, and detection of a limit that was passed as the name."""
 
 from datetime import timedelta
 
@@ -23,7 +23,7 @@ COUNTS = {
     10_000: ["10k", "10 K", "10k tokens", "10,000 tokens", "0.01M"],
     1_100_000: ["1.1M", "1.1 M tokens", "1,100,000", "11,00,000", "1100k", "1_100k"],
 }
-UNCLEAR = [
+AMBIGUOUS_COUNTS = [
     "2 million", "2 Millionen", "2million", "3 dozen", "4 hundred", "5 thousands", "2 lakh", "5m", "5 m",
     "5G", "2bn", "2 mio", "5w", "10kk", "10k k", "2k million", "10kreq", "10 Mtokens", "10 MB", "10KiB",
     "1,5k", "1,500k", "1.500k", "1.000", "1.5", "1,5", "0,500", "10 20", "1e3", "5B", "2 million calls",
@@ -31,25 +31,25 @@ UNCLEAR = [
 
 
 @pytest.mark.parametrize("count", COUNTS)
-def test_a_count_is_read_rightly(count):
+def test_count_with_separators_suffixes_or_units_is_parsed(count):
     for text in COUNTS[count]:
         assert parse_limits((f"{text}/day", f"{text} per 2 min")) == ((count, 86_400_000), (count, 120_000))
 
 
-def test_an_unclear_count_is_refused_with_the_spellings_that_work():
-    for text in UNCLEAR:
+def test_ambiguous_count_is_refused_with_valid_examples():
+    for text in AMBIGUOUS_COUNTS:
         with pytest.raises(ValueError, match=r"is not clear.*'1,500'.*'1\.5k'.*'2M'"):
             pytest.fail(f"{text!r} is read as {parse_limits((f'{text}/day',))}")
 
 
-def test_a_month_is_refused_with_a_spelling_that_works():
+def test_period_of_a_month_is_refused_with_a_valid_example():
     with pytest.raises(ValueError, match=r"'1\.5M per 30 days'"):
         parse_limits(("1.5M per month",))
 
     assert parse_limits(("1.5M per 30 days",)) == ((1_500_000, 30 * 86_400_000),)
 
 
-def test_an_invalid_tuple_is_not_taken_for_an_equal_valid_one():
+def test_float_count_is_refused_even_after_an_equal_int_was_parsed():
     assert parse_limits(((1, 1), (2, timedelta(minutes=1)))) == ((1, 1000), (2, 60_000))
 
     with pytest.raises(TypeError, match="count of a limit"):

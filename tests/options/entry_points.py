@@ -24,14 +24,14 @@ MODULES = [
     for api in ("", ".asyncio")
     for backend in ("", ".sql", ".zookeeper")
 ]
-_SERVER = {"client", "clients", "database", "servers"}
-_REQUIRED = {"name": "order", "permits": 2, "limits": "5/s", "names": "order"}
+_SERVER_PARAMETERS = {"client", "clients", "database", "servers"}
+_REQUIRED_ARGUMENTS = {"name": "order", "permits": 2, "limits": "5/s", "names": "order"}
 _NO_EXIT_HANDLERS = mock.Mock()
 
 
 @dataclass(frozen=True)
-class Maker:
-    """A class or function of a module, or a method of what the module's `connect` returns."""
+class EntryPoint:
+    """A public class or function, or a method of the factory that `connect` returns."""
 
     module: object
     name: str
@@ -43,7 +43,7 @@ class Maker:
 
     @property
     def kind(self):
-        """The same for a class and the method that creates it."""
+        """A normalized name, which is the same for a class and for the factory method that creates it."""
         return self.name.replace("_", "").lower()
 
     @property
@@ -52,25 +52,29 @@ class Maker:
 
     @cached_property
     def options(self):
-        parameters = parameters_of(self._documented)
+        parameters = parameters_of(self._signature_source)
         return [one.name for one in parameters if one.default is not one.empty and one.name != "name"]
 
     @cached_property
-    def _documented(self):
+    def _signature_source(self):
         if not self.is_method:
             return self.function
         address = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[self.backend]
         return getattr(self.module.connect(f"{address}://127.0.0.1:1"), self.name)
 
     def __call__(self, server, options):
-        """Call it. A method belongs to ``server``; the others take that as their first argument."""
+        """Call the entry point, as a method of ``server`` or with ``server`` as the first argument."""
         function = getattr(server, self.name) if self.is_method else partial(self.function, server)
         schedule = {"every": 60} if self.name == "once" and "cron" not in options else {}
-        return function(*self._required, **{**schedule, **options})
+        return function(*self._required_arguments, **{**schedule, **options})
 
     @cached_property
-    def _required(self):
-        return [_REQUIRED[one.name] for one in parameters_of(self._documented) if one.name in _REQUIRED]
+    def _required_arguments(self):
+        return [
+            _REQUIRED_ARGUMENTS[one.name]
+            for one in parameters_of(self._signature_source)
+            if one.name in _REQUIRED_ARGUMENTS
+        ]
 
 
 def parameters_of(function):
@@ -93,15 +97,15 @@ def public_callables():
 
 
 def takes_server(function):
-    return parameters_of(function)[0].name in _SERVER
+    return parameters_of(function)[0].name in _SERVER_PARAMETERS
 
 
-def makers():
+def find_entry_points():
     for module, name, member in public_callables():
         if name != "connect" and takes_server(member):
-            yield Maker(module, name, backend_of(module))
+            yield EntryPoint(module, name, backend_of(module))
             if name in ("locked", "once", "leader"):
-                yield from (Maker(module, name, backend) for backend in ("sql", "zookeeper"))
+                yield from (EntryPoint(module, name, backend) for backend in ("sql", "zookeeper"))
 
     for module in MODULES:
         address = {"redis": "redis", "sql": "postgresql", "zookeeper": "zk"}[backend_of(module)]
@@ -109,7 +113,7 @@ def makers():
         for name, _ in inspect.getmembers(factory, inspect.isfunction):
             is_refused = name == "idempotent" and backend_of(module) != "redis"
             if not name.startswith("_") and not is_refused:
-                yield Maker(module, name, backend_of(module), is_method=True)
+                yield EntryPoint(module, name, backend_of(module), is_method=True)
 
 
 class _StoppedError(Exception):
@@ -125,7 +129,7 @@ def _stop(lock, **options):
     raise _StoppedError
 
 
-class Made:
+class CallResult:
     """What a call returns, and the locks that it has created. A decorator is applied to a function."""
 
     def __init__(self, call, for_tasks):
@@ -161,7 +165,7 @@ class Made:
     @property
     def settings(self):
         locks = [self.result._lock] if isinstance(self.result, ScriptBase) else self.locks
-        return [_of_lock(lock) for lock in locks], _of_result(self.result)
+        return [_lock_settings(lock) for lock in locks], _result_settings(self.result)
 
 
 def _function(order=1):
@@ -172,14 +176,14 @@ async def _coroutine_function(order=1):
     pass
 
 
-def _of_lock(lock):
-    """What the calls of a lock read. The arguments that it keeps for pickles do not count."""
+def _lock_settings(lock):
+    """Return the settings that a lock acts on. The arguments that it stores for pickling do not count."""
     if isinstance(lock, Keys):
-        return lock._by_key.spec_for("key", 1000), _of_engine(lock)
+        return lock._by_key.spec_for("key", 1000), _engine_settings(lock)
 
     on_lost = getattr(lock._on_lost, "__qualname__", None)
     keeper = getattr(lock, "_lock_layout", lock)
-    job = _enclosed(
+    job = _closure_values(
         [getattr(keeper, name, None) for name in ("_schedule", "_wait_ns", "schedule", "wait_ns")], set()
     )
     shared = type(lock).__name__, job, lock._server_key, lock.blocking, lock.blocking_timeout, on_lost
@@ -187,20 +191,20 @@ def _of_lock(lock):
         extra = lock._lock_layout.extra, getattr(lock._lock_layout, "after_release", None)
         by_key = getattr(lock, "_manager_retry", None)
         own = lock._lock_profile.options, lock.retry, lock.raise_on_release_error
-        return *shared, *own, *extra, by_key, _of_engine(lock)
+        return *shared, *own, *extra, by_key, _engine_settings(lock)
 
-    place = [vars(lock).get(name) for name in ("_address", "_folder", "_rule")]
-    return *shared, lock.timeout, lock._is_per_caller, lock._max_hold, *place
+    location = [vars(lock).get(name) for name in ("_address", "_folder", "_rule")]
+    return *shared, lock.timeout, lock._is_per_caller, lock._max_hold, *location
 
 
-def _of_engine(lock):
+def _engine_settings(lock):
     return lock.engine_choice.name, [node.restart_grace for node in lock._lock_engine.nodes]
 
 
-def _of_result(result):
+def _result_settings(result):
     """The settings that are not those of a lock."""
     if inspect.isfunction(result):
-        return _enclosed(result, set())
+        return _closure_values(result, set())
     if isinstance(result, LeaderBase):
         return result._on_change, getattr(result, "_on_lost", None)
     if hasattr(result, "_stock_profile"):
@@ -212,8 +216,8 @@ def _of_result(result):
     return None
 
 
-def _enclosed(value, seen):
-    """The plain values that a decorated function has at hand when it is called."""
+def _closure_values(value, seen):
+    """Return the plain values that a decorated function can reach through its closure."""
     if isinstance(value, (str, bytes, int, float, tzinfo, type(None))):
         return value
     if id(value) in seen or isinstance(value, (LockBase, SessionBase, partial, dict)):
@@ -229,4 +233,4 @@ def _enclosed(value, seen):
         parts = [getattr(value, name, None) for name in names]
     else:
         return getattr(value, "__qualname__", None) or getattr(value, "key", type(value).__name__)
-    return [_enclosed(part, seen) for part in parts]
+    return [_closure_values(part, seen) for part in parts]

@@ -1,4 +1,4 @@
-"""A user with the rights that docs/permissions.md names can do all that a `RateLimiter` does."""
+"""The permissions listed in docs/permissions.md suffice for every feature of a `RateLimiter`."""
 
 import asyncio
 import re
@@ -11,11 +11,11 @@ from tests.support.clients import eventually, raw
 
 PAGE = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
 [(COMMANDS, KEYS)] = re.findall(r"^\| \[`RateLimiter`\]\S+ \| (.*?) \| (.*?) \|$", PAGE, re.M)
-[PRINTED] = re.findall("^ACL SETUSER limits on >secret (.*)", PAGE, re.M)
+[EXAMPLE_PERMISSIONS] = re.findall("^ACL SETUSER limits on >secret (.*)", PAGE, re.M)
 
 NAME = "api:17"
-CLAIM = f"redbolt_claim:{{{NAME}}}"
-OF_THE_TABLE = [
+CLAIM_KEY = f"redbolt_claim:{{{NAME}}}"
+TABLE_PERMISSIONS = [
     *("+hello", "+ping", "+client|setname"),
     *(f"+{command.lower()}" for command in re.findall("`(.*?)`", COMMANDS)),
     *(pattern.replace("name", NAME) for pattern in re.findall("`(~.*?)`", KEYS)),
@@ -23,9 +23,9 @@ OF_THE_TABLE = [
 
 
 @pytest.fixture
-def limiter_with(valkey, engine_kind):
-    def make(rights):
-        raw(valkey, "ACL", "SETUSER", "limits", "reset", "on", ">secret", *rights)
+def make_limiter(valkey, engine_kind):
+    def make(permissions):
+        raw(valkey, "ACL", "SETUSER", "limits", "reset", "on", ">secret", *permissions)
         raw(valkey, "ACL", "LOG", "RESET")
         url = valkey.url.replace("//", "//limits:secret@")
         return redbolt.asyncio.RateLimiter(
@@ -37,7 +37,7 @@ def limiter_with(valkey, engine_kind):
 
 
 async def use_everything(limiter, server):
-    """Grants, a refusal, a peek, a booking that is withdrawn, and a reset."""
+    """Exercise grants, a refusal, a peek, a withdrawn booking and a reset."""
     for _ in range(3):
         assert await limiter.acquire(uses={"tokens": 10})
     assert not await limiter.acquire(blocking=False)
@@ -54,16 +54,18 @@ async def use_everything(limiter, server):
     assert raw(server, "KEYS", "*") == []
 
 
-@pytest.mark.parametrize("rights", [OF_THE_TABLE, PRINTED.split()], ids=["table", "example"])
-def test_the_documented_rights_are_enough(limiter_with, valkey, rights):
-    asyncio.run(use_everything(limiter_with(rights), valkey))
+@pytest.mark.parametrize(
+    "permissions", [TABLE_PERMISSIONS, EXAMPLE_PERMISSIONS.split()], ids=["table", "example"]
+)
+def test_documented_permissions_are_sufficient(make_limiter, valkey, permissions):
+    asyncio.run(use_everything(make_limiter(permissions), valkey))
 
     assert raw(valkey, "ACL", "LOG") == []
 
 
-def test_the_key_of_the_claim_is_optional(limiter_with, valkey):
-    rights = [right for right in OF_THE_TABLE if right != f"~{CLAIM}"]
+def test_limiter_works_without_permission_for_the_claim_key(make_limiter, valkey):
+    permissions = [permission for permission in TABLE_PERMISSIONS if permission != f"~{CLAIM_KEY}"]
 
-    asyncio.run(use_everything(limiter_with(rights), valkey))
+    asyncio.run(use_everything(make_limiter(permissions), valkey))
 
-    assert CLAIM in str(raw(valkey, "ACL", "LOG"))
+    assert CLAIM_KEY in str(raw(valkey, "ACL", "LOG"))

@@ -7,8 +7,8 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.docs import ROOT
 
 pytestmark = pytest.mark.slow
-LIMIT = 60 * SLACK
-WORK = """
+TIMEOUT = 60 * SLACK
+TASK_CODE = """
 import os
 from celery.signals import task_retry, task_success
 
@@ -28,7 +28,7 @@ import pytest
 with mock.patch.object(export, "delay", side_effect=OSError), pytest.raises(OSError):
     queue_export(17)
 """
-RIVALS = """
+CONCURRENT_ENQUEUES = """
 from concurrent.futures import ThreadPoolExecutor
 with ThreadPoolExecutor(10) as threads:
     assert sum(threads.map(queue_export, [17] * 10)) == 1
@@ -48,7 +48,7 @@ def recipe_worker(valkey, folder, addition=""):
     recipe = (ROOT / "examples/celery_export.py").read_text()
     recipe = recipe.replace('os.environ["SHOP_REDIS"]', repr(valkey.url))
     recipe = recipe.replace('print("exporting", account)', "work()")
-    return CeleryWorker(folder, recipe.replace("retry_delay=10", "retry_delay=0.2") + WORK + addition)
+    return CeleryWorker(folder, recipe.replace("retry_delay=10", "retry_delay=0.2") + TASK_CODE + addition)
 
 
 @pytest.fixture
@@ -59,30 +59,30 @@ def worker(valkey, tmp_path):
 def finish(valkey, *orders, deliveries=1):
     """Let the runs end, and return how many have begun."""
     raw(valkey, "RPUSH", "orders", *orders)
-    eventually(lambda: raw(valkey, "GET", "succeeded") == b"%d" % deliveries, LIMIT)
+    eventually(lambda: raw(valkey, "GET", "succeeded") == b"%d" % deliveries, TIMEOUT)
     assert not raw(valkey, "EXISTS", "export:17")
     return raw(valkey, "LLEN", "runs")
 
 
 def test_a_failed_delay_frees_the_lock_and_a_failed_run_is_retried(valkey, worker):
-    worker.run(FAILED_DELAY + RIVALS)
+    worker.run(FAILED_DELAY + CONCURRENT_ENQUEUES)
     with worker:
         assert finish(valkey, "fail", "end") == 2
 
 
-def test_a_second_delivery_does_not_run(valkey, worker):
-    worker.run(RIVALS + "export.delay(17, client.get('export:17').decode())")
+def test_duplicate_task_delivery_does_not_run_twice(valkey, worker):
+    worker.run(CONCURRENT_ENQUEUES + "export.delay(17, client.get('export:17').decode())")
     with worker:
-        eventually(lambda: raw(valkey, "EXISTS", "runs", "retried") == 2, LIMIT)
+        eventually(lambda: raw(valkey, "EXISTS", "runs", "retried") == 2, TIMEOUT)
         assert finish(valkey, "end", deliveries=2) == 1
 
 
 def test_the_task_of_a_killed_process_runs_when_its_lease_has_ended(valkey, worker):
-    worker.run(RIVALS)
+    worker.run(CONCURRENT_ENQUEUES)
     with worker:
-        worker.kill_child(int(eventually(lambda: raw(valkey, "LINDEX", "runs", 0), LIMIT)))
+        worker.kill_child(int(eventually(lambda: raw(valkey, "LINDEX", "runs", 0), TIMEOUT)))
         raw(valkey, "PERSIST", "export:17")
-        eventually(lambda: raw(valkey, "EXISTS", "retried"), LIMIT)
+        eventually(lambda: raw(valkey, "EXISTS", "retried"), TIMEOUT)
         assert raw(valkey, "LLEN", "runs") == 1
 
         raw(valkey, "PEXPIRE", "export:17", 1)
@@ -93,7 +93,7 @@ def test_the_task_of_a_killed_process_runs_when_its_lease_has_ended(valkey, work
 @pytest.mark.parametrize("error", ["ConnectionError", "TimeoutError", "ReadOnlyError"])
 def test_an_error_of_the_recipes_own_client_is_retried(valkey, tmp_path, command, error):
     worker = recipe_worker(valkey, tmp_path, FAILS_ONCE.format(command=command, error=error))
-    worker.run(RIVALS)
+    worker.run(CONCURRENT_ENQUEUES)
     runs = 1 if command == "EXISTS" else 2  # work that was not recorded is repeated
     with worker:
         assert finish(valkey, *["end"] * runs) == runs

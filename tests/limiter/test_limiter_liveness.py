@@ -1,4 +1,4 @@
-"""Nothing keeps a limiter closed, or wastes its quota: a waiter that is gone, or a server that is full."""
+"""Neither a departed waiter nor a server that is out of memory blocks a limiter or wastes its quota."""
 
 import asyncio
 import struct
@@ -24,7 +24,7 @@ def seconds_booked_ahead(valkey):
 
 @pytest.mark.parametrize("weight", [1, 3])
 @in_tasks
-async def test_a_waiter_books_only_a_moment_ahead_and_a_large_one_keeps_its_place(
+async def test_waiter_books_only_briefly_ahead_and_a_heavy_waiter_keeps_its_position(
     valkey, engine_kind, weight
 ):
     limiter = redbolt.asyncio.RateLimiter(valkey.url, "api", "3/day", engine=engine_kind)
@@ -41,26 +41,26 @@ async def test_a_waiter_books_only_a_moment_ahead_and_a_large_one_keeps_its_plac
     assert await redbolt.asyncio.RateLimiter(valkey.url, "api", "1000/day").acquire(blocking_timeout=10)
 
 
-def test_a_booking_that_is_due_goes_to_the_waiter_that_wastes_least_of_it(valkey):
+def test_abandoned_booking_goes_to_the_waiter_with_the_closest_fit(valkey):
     rules = new_rules(("9/s",), {"tokens": "9000/s"})
     engine = redbolt.Lock(valkey.url, "any")._lock_engine
     waiters = [
         WaitingCall(rules, {"": 1, "tokens": tokens}, engine.wake_event(), "home")
         for tokens in (50, 60, 20, 45)
     ]
-    [line] = {join("line", waiter) for waiter in waiters}
+    [queue] = {join("line", waiter) for waiter in waiters}
 
     booking = waiters[0].booking = Booking(waiters[0].demand, Reply("DONE"), 0, 0)
-    assert line.give_up(waiters[0]) is None
-    assert line.first is waiters[3]
+    assert queue.give_up(waiters[0]) is None
+    assert queue.first is waiters[3]
     assert waiters[3].booking is booking
     for waiter in waiters[1:]:
-        line.leave(waiter)
+        queue.leave(waiter)
 
 
 @pytest.mark.slow
 @pytest.mark.gate
-def test_a_full_server_is_an_outage_that_waiters_log_and_outlast(engine_kind, caplog):
+def test_waiter_logs_and_keeps_waiting_while_the_server_is_out_of_memory(engine_kind, caplog):
     with LocalNodes() as nodes, ThreadPoolExecutor(1) as pool:
         limiter = redbolt.RateLimiter(nodes[0].url, "api", "9/s", engine=engine_kind)
         raw(nodes[0], "CONFIG", "SET", "maxmemory", 1)

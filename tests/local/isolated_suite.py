@@ -24,8 +24,8 @@ CLIENTS = [redis.Redis.from_url(url) for url in URLS]
 SERVERS = redbolt.connect(URL)
 
 
-class Prefixing(redis.Redis):
-    """A compatible lock leaves the work to such a client, as it does to that of a cluster."""
+class PrefixingRedis(redis.Redis):
+    """A redis-py-compatible lock sends its commands through such a client, as through a cluster client."""
 
     def set(self, name, *args, **options):
         return super().set(f"shop:{name}", *args, **options)
@@ -35,7 +35,7 @@ def make_locks():
     locks = [
         SERVERS.lock("order"),
         compat.Lock(CLIENTS[0], "order"),
-        compat.Lock(Prefixing.from_url(URL), "order"),
+        compat.Lock(PrefixingRedis.from_url(URL), "order"),
         compat.AsyncLock(redis.asyncio.Redis.from_url(URL), "order"),
         compat.AsyncLock(redis.asyncio.RedisCluster.from_url(URL), "order"),
     ]
@@ -70,7 +70,7 @@ def report():
     return "made"
 
 
-def is_on(client, lock):
+def is_stored_on(client, lock):
     async def in_task():
         async with lock:
             return client.exists("order")
@@ -82,7 +82,7 @@ def is_on(client, lock):
 
 
 @contextmanager
-def unseen():
+def real_servers_untouched():
     """Assert that the real servers get neither a connection nor a command."""
     for client in CLIENTS:
         client.config_resetstat()
@@ -94,11 +94,11 @@ def unseen():
 
 @pytest.fixture
 def client(redbolt_isolated):
-    with unseen(), redis.Redis.from_url(redbolt_isolated.url) as client:
+    with real_servers_untouched(), redis.Redis.from_url(redbolt_isolated.url) as client:
         yield client
 
 
-def test_locks_return_to_their_servers():
+def test_locks_use_their_real_servers_again_after_isolation():
     def simple_locks():
         return [
             redbolt.Lock(URL, "order"),
@@ -108,32 +108,32 @@ def test_locks_return_to_their_servers():
 
     locks = simple_locks()
     assert not locks[0].locked()
-    assert all(is_on(CLIENTS[0], lock) for lock in locks)
-    with pytest.raises(KeyError), isolated_locks() as outer, unseen():
+    assert all(is_stored_on(CLIENTS[0], lock) for lock in locks)
+    with pytest.raises(KeyError), isolated_locks() as outer, real_servers_untouched():
         with isolated_locks() as inner:
             locks += simple_locks()
-            assert all(is_on(redis.Redis.from_url(inner.url), lock) for lock in locks)
-        assert all(is_on(redis.Redis.from_url(outer.url), lock) for lock in locks)
+            assert all(is_stored_on(redis.Redis.from_url(inner.url), lock) for lock in locks)
+        assert all(is_stored_on(redis.Redis.from_url(outer.url), lock) for lock in locks)
         raise KeyError
-    assert all(is_on(CLIENTS[0], lock) for lock in locks + simple_locks())
+    assert all(is_stored_on(CLIENTS[0], lock) for lock in locks + simple_locks())
 
 
-def test_a_lock_that_was_held_before_stays_held():
+def test_lock_held_before_isolation_stays_held():
     with redbolt.Lock(URL, "order") as lock:
         with isolated_locks() as server:
-            assert is_on(redis.Redis.from_url(server.url), lock)
+            assert is_stored_on(redis.Redis.from_url(server.url), lock)
         assert lock.owned()
     assert not CLIENTS[0].exists("order")
 
 
-def test_old_and_new_locks_in_another_thread(client):
+def test_isolation_covers_existing_and_new_locks_in_other_threads(client):
     with ThreadPoolExecutor(1) as pool:
         for lock in LOCKS + make_locks():
             client.flushall()
-            assert pool.submit(is_on, client, lock).result(), lock
+            assert pool.submit(is_stored_on, client, lock).result(), lock
 
 
-def test_locks_exclude_one_another(client):
+def test_isolated_locks_still_exclude_one_another(client):
     def count(lock):
         with lock:
             client.set("count", int(client.get("count") or 0) + 1)
@@ -144,7 +144,7 @@ def test_locks_exclude_one_another(client):
 
 
 @pytest.mark.parametrize("attempt", range(2))
-def test_each_test_starts_empty(client, attempt):
+def test_each_test_starts_with_an_empty_server(client, attempt):
     assert ship(client)
     assert ship(client)
     assert [report(), report()] == ["made", None]
@@ -154,28 +154,31 @@ def test_each_test_starts_empty(client, attempt):
     with LOCKS[0].transaction("stock") as tx:
         tx["stock"] = 1
     assert client.exists("a", "b", "stock") == 3
-    assert LOCKS[0].acquire(blocking=False)  # and is never released
+    assert LOCKS[0].acquire(blocking=False)  # never released, on purpose
 
 
 @pytest.mark.parametrize(
     ("api", "fake"), [(redbolt, fakeredis.FakeRedis), (redbolt.asyncio, fakeredis.FakeAsyncRedis)]
 )
-def test_the_error_of_a_fake_names_the_fixture(api, fake):
-    with unseen(), pytest.raises(redbolt.SetupError, match=r"redbolt_isolated.*isolated_locks"):
-        is_on(None, api.Lock(fake.from_url(URL), "order", engine="pure"))
+def test_fakeredis_client_error_suggests_the_isolation_fixture(api, fake):
+    with (
+        real_servers_untouched(),
+        pytest.raises(redbolt.SetupError, match=r"redbolt_isolated.*isolated_locks"),
+    ):
+        is_stored_on(None, api.Lock(fake.from_url(URL), "order", engine="pure"))
 
 
-def test_a_compatible_lock_runs_on_the_fake():
+def test_redis_py_compatible_lock_works_on_fakeredis():
     fake = fakeredis.FakeRedis.from_url(URL)
-    with unseen():
-        assert is_on(fake, compat.Lock(fake, "order"))
+    with real_servers_untouched():
+        assert is_stored_on(fake, compat.Lock(fake, "order"))
 
 
 class WithUnittest(unittest.TestCase):
     def setUp(self):
         self.server = self.enterContext(isolated_locks())
 
-    def test_a_leader(self):
-        with unseen(), redbolt.leader(URL, "order") as me:
+    def test_leader_election_uses_the_isolated_server(self):
+        with real_servers_untouched(), redbolt.leader(URL, "order") as me:
             assert me.wait(30)
             assert redis.Redis.from_url(self.server.url).exists("order")

@@ -1,4 +1,4 @@
-"""Each call takes the round trips that the manual promises, in a loop and after pauses."""
+"""Each call takes the documented number of round trips, both back to back and after idle periods."""
 
 from itertools import product
 
@@ -8,12 +8,12 @@ import redbolt.compat
 from tests.conftest import KINDS
 from tests.support.actors import WAYS
 
-from .calls import CALLS, INSTALLED, ON_A_QUORUM, UNCONFIRMED, calls_on
+from .calls import CALLS, INSTALLED_ROW, QUORUM_ROW, UNCONFIRMED_ROW, calls_on
 from .servers import CountedServers
-from .table import FIRST_LOCK, ON_DATABASES, ON_ZOOKEEPER, PROMISED
+from .table import DOCUMENTED_ROUND_TRIPS, FIRST_LOCK_ROW, SQL_ROW, ZOOKEEPER_ROW
 from .worker import Worker, new_name
 
-IN_THE_GATE = {
+CI_CASES = {
     "valkey": ("pure", "threads"),
     "redis": ("native", "threads"),
     "sentinel": ("pure", "tasks"),
@@ -22,13 +22,13 @@ IN_THE_GATE = {
 
 
 def case(server, *client):
-    marks = [pytest.mark.gate] if IN_THE_GATE[server] == client else []
+    marks = [pytest.mark.gate] if CI_CASES[server] == client else []
     return pytest.param(server, *client, marks=[pytest.mark.slow, *marks])
 
 
 each_case = pytest.mark.parametrize(
     ("server", "engine_kind", "actors"),
-    [case(*values) for values in product(IN_THE_GATE, KINDS, WAYS)],
+    [case(*values) for values in product(CI_CASES, KINDS, WAYS)],
     indirect=["engine_kind", "actors"],
 )
 
@@ -54,39 +54,41 @@ def worker(servers, server, clock, actors, monkeypatch):
 
 def connect(worker, row):
     """Open the connections with a query, so that the first call of each kind counts too."""
-    worker.pause = 0
-    if row == INSTALLED:
+    worker.idle_seconds = 0
+    if row == INSTALLED_ROW:
         lock = worker.client.lock(new_name())
     else:
-        lock = worker.lock("RedLock" if row == ON_A_QUORUM else "Lock")
+        lock = worker.lock("RedLock" if row == QUORUM_ROW else "Lock")
     worker.count(lock.locked)
 
 
 def counts_of(worker, row, calls):
-    """Make the calls without a pause, every 3 seconds, and then every 50 seconds for over five minutes."""
+    """Make the calls back to back, every 3 seconds, and then every 50 seconds for over five minutes."""
     connect(worker, row)
     worker.counts = []
-    for worker.pause in 0, 3:
+    for worker.idle_seconds in 0, 3:
         calls(worker)
 
-    worker.pause = 50
+    worker.idle_seconds = 50
     end = worker.elapsed + 300
     while worker.elapsed <= end:
         calls(worker)
     return worker.counts
 
 
-def test_each_row_is_counted():
-    assert set(PROMISED) == {*CALLS, FIRST_LOCK, ON_DATABASES, ON_ZOOKEEPER}
+def test_every_row_of_the_round_trip_table_has_a_test():
+    assert set(DOCUMENTED_ROUND_TRIPS) == {*CALLS, FIRST_LOCK_ROW, SQL_ROW, ZOOKEEPER_ROW}
 
 
 @each_case
-def test_each_call_takes_the_promised_round_trips(worker, server):
-    promised = {**PROMISED, UNCONFIRMED: 2} if server == "cluster" else PROMISED
+def test_each_call_takes_the_documented_round_trips(worker, server):
+    expected = (
+        {**DOCUMENTED_ROUND_TRIPS, UNCONFIRMED_ROW: 2} if server == "cluster" else DOCUMENTED_ROUND_TRIPS
+    )
     wrong = [
         f"{row}, call {number}: {count}"
         for row, calls in calls_on(server).items()
         for number, count in enumerate(counts_of(worker, row, calls))
-        if count.round_trips != promised[row]
+        if count.round_trips != expected[row]
     ]
     assert not wrong, "\n".join(wrong)

@@ -46,8 +46,8 @@ def lock_events(_no_observers):
 
 
 @pytest.fixture
-def new(actors, valkey):
-    """Makes a stock or a limiter for threads or tasks: ``new("Stock", **options)``."""
+def create(actors, valkey):
+    """Makes a stock or a limiter for threads or tasks: ``create("Stock", **options)``."""
 
     def make(kind, *arguments, url=valkey.url, **options):
         defaults = {"engine": actors.engine_kind, "node_timeout": 5}
@@ -61,8 +61,8 @@ def outcomes(calls):
 
 
 @each_way
-def test_each_method_is_one_call_under_its_name(new, calls, lock_events):
-    stock = new("Stock")
+def test_each_stock_method_is_reported_as_one_call_with_its_name(create, calls, lock_events):
+    stock = create("Stock")
     stock.add({"chair": 9})
     stock.take({"chair": 2}, id="sale")
     stock.reserve({"chair": 1}, id="cart")
@@ -89,8 +89,8 @@ def test_each_method_is_one_call_under_its_name(new, calls, lock_events):
 
 
 @each_way
-def test_refusals_are_counted_apart_from_locks(new):
-    stock = new("Stock")
+def test_stock_refusals_are_counted_separately_from_lock_statistics(create):
+    stock = create("Stock")
     stock.add({"chair": 3})
     stock.cancel("gone")
     redbolt.stats()
@@ -115,8 +115,8 @@ def test_refusals_are_counted_apart_from_locks(new):
 
 
 @each_way
-def test_a_limiter_reports_each_way_to_use_it(new, calls, lock_events):
-    limiter = new("RateLimiter", "rate:ann", "2/h", blocking=False)
+def test_limiter_reports_acquire_with_block_and_decorator_calls(create, calls, lock_events):
+    limiter = create("RateLimiter", "rate:ann", "2/h", blocking=False)
     assert limiter.acquire()
     with limiter:
         pass
@@ -130,9 +130,9 @@ def test_a_limiter_reports_each_way_to_use_it(new, calls, lock_events):
 
 
 @each_way
-def test_an_outage_shows_as_for_locks(new, valkey, calls, lock_events):
-    stock = new("Stock", node_timeout=0.05)
-    limiter = new("RateLimiter", "rate:ann", "5/s", blocking=False, node_timeout=0.05)
+def test_stock_and_limiter_outages_are_also_reported_as_lock_failures(create, valkey, calls, lock_events):
+    stock = create("Stock", node_timeout=0.05)
+    limiter = create("RateLimiter", "rate:ann", "5/s", blocking=False, node_timeout=0.05)
     redbolt.stats()
     valkey.kill()
 
@@ -150,7 +150,7 @@ def test_an_outage_shows_as_for_locks(new, valkey, calls, lock_events):
     assert now.faults == {address: 2}
 
 
-def test_an_observer_of_locks_alone_sees_a_failure(valkey, lock_events):
+def test_lock_observer_sees_a_stock_failure_without_a_call_observer(valkey, lock_events):
     raw(valkey, "SET", "stock:chair", "many")
     with pytest.raises(redbolt.SetupError):
         redbolt.Stock(valkey.url, node_timeout=5).take({"chair": 1})
@@ -159,8 +159,10 @@ def test_an_observer_of_locks_alone_sees_a_failure(valkey, lock_events):
 
 
 @each_way
-def test_an_unknown_outcome(new, proxy, valkey, clock, calls, lock_events):
-    stock = new("Stock", url=proxy.url)
+def test_stock_call_with_a_lost_reply_is_reported_as_unknown(
+    create, proxy, valkey, clock, calls, lock_events
+):
+    stock = create("Stock", url=proxy.url)
     stock.add({"chair": 5})
     proxy.hold("down")
     adding = InBackground(lambda: stock.add({"chair": 1}))
@@ -178,10 +180,10 @@ def test_an_unknown_outcome(new, proxy, valkey, clock, calls, lock_events):
 
 
 @each_way
-def test_a_call_that_waits_for_a_lock_is_one_call(new, valkey, calls, lock_events, monkeypatch):
+def test_stock_call_that_waits_for_a_lock_is_reported_once(create, valkey, calls, lock_events, monkeypatch):
     raw(valkey, "SET", "lock:chair", "somebody")
     with pytest.raises(redbolt.LockTimeout):
-        new("Stock", lock="lock:{article}", blocking_timeout=0.01).add({"chair": 1})
+        create("Stock", lock="lock:{article}", blocking_timeout=0.01).add({"chair": 1})
     assert outcomes(calls) == [("add", "lock_timeout")]
 
     locks_of = redbolt.Stock._article_locks
@@ -192,13 +194,13 @@ def test_a_call_that_waits_for_a_lock_is_one_call(new, valkey, calls, lock_event
 
     monkeypatch.setattr(redbolt.Stock.__base__, "_article_locks", freed_locks)
     lock_events.clear()
-    assert new("Stock", lock="lock:{article}").add({"chair": 1}) == {"chair": 1}
+    assert create("Stock", lock="lock:{article}").add({"chair": 1}) == {"chair": 1}
 
     assert outcomes(calls[1:]) == [("add", "done")]
     assert [event[:2] for event in lock_events] == [("acquired", "lock:chair"), ("released", "lock:chair")]
 
 
-def test_a_cancelled_call(valkey, calls, lock_events):
+def test_cancelled_limiter_call_is_reported_as_interrupted(valkey, calls, lock_events):
     async def cancel_a_call():
         limiter = redbolt.asyncio.RateLimiter(valkey.url, "rate", "1/h", node_timeout=5)
         await limiter.acquire()
@@ -220,13 +222,13 @@ def test_an_observer_may_use_the_stock_and_may_fail(valkey, calls, caplog):
 
 
 @each_way
-def test_nothing_is_measured_after_the_export_has_stopped(new, monkeypatch):
+def test_nothing_is_measured_after_the_export_has_stopped(create, monkeypatch):
     redbolt.prometheus.export(CollectorRegistry())()
     redbolt.opentelemetry.export(MeterProvider(shutdown_on_exit=False))()
     monkeypatch.delattr(CallReport, "__enter__")
 
-    assert new("Stock").add({"chair": 1}) == {"chair": 1}
-    assert new("RateLimiter", "rate", "5/s").acquire()
+    assert create("Stock").add({"chair": 1}) == {"chair": 1}
+    assert create("RateLimiter", "rate", "5/s").acquire()
 
 
 def test_an_observer_must_be_callable():
@@ -247,7 +249,7 @@ def run_a_shop(server):
         redbolt.RateLimiter(server.url, "secret-ann", "5/s", node_timeout=5).acquire()
 
 
-def test_prometheus(valkey):
+def test_prometheus_exports_call_metrics_without_key_names(valkey):
     registry = CollectorRegistry()
     redbolt.prometheus.export(registry, group=lambda name: name)
     run_a_shop(valkey)
@@ -256,14 +258,14 @@ def test_prometheus(valkey):
     take = {"type": "Stock", "method": "take"}
     assert value("redbolt_calls_total", take | {"outcome": "done"}) == 1
     assert value("redbolt_calls_total", take | {"outcome": "out_of_stock"}) == 2
-    assert value("redbolt_calls_total", take | {"outcome": "failed"}) == 0  # there before the first failure
+    assert value("redbolt_calls_total", take | {"outcome": "failed"}) == 0  # exported before any failure
     assert value("redbolt_call_seconds_count", take) == 3
     assert value("redbolt_call_seconds_sum", take) > 0
     assert value("redbolt_failed_total", {"lock": "RateLimiter", "type": "RateLimiter"}) == 1
     assert b"secret" not in generate_latest(registry)
 
 
-def test_opentelemetry(valkey):
+def test_opentelemetry_exports_call_metrics_without_key_names(valkey):
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader], shutdown_on_exit=False)
     redbolt.opentelemetry.export(provider, group=lambda name: name)

@@ -1,4 +1,4 @@
-"""The line that says where a command has looked is for people: cron mails whatever a job writes."""
+"""The "looked on" hint is printed only on a terminal or after an error, because cron mails all output."""
 
 import os
 import subprocess
@@ -14,23 +14,23 @@ COMMANDS = ["who", "ls", "unlock", "reset", "stock show", "stock reservations"]
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_that_finds_nothing_writes_no_error(valkey, command):
-    done = invoke(valkey.url, *command.split(), "name")
-    assert done.exit_code in (0, 1)
-    assert done.stderr == ""
+    result = invoke(valkey.url, *command.split(), "name")
+    assert result.exit_code in (0, 1)
+    assert result.stderr == ""
 
 
 @pytest.mark.slow
-def test_a_command_that_fails_says_where_it_looked():
+def test_failed_command_prints_the_server_address():
     with LocalNodes() as nodes:
         nodes[0].kill()
         for command in COMMANDS:
-            done = invoke(nodes[0].url, *command.split(), "name")
-            assert done.exit_code == 69, command
-            assert "looked on 127.0.0.1" in done.stderr, command
+            result = invoke(nodes[0].url, *command.split(), "name")
+            assert result.exit_code == 69, command
+            assert "looked on 127.0.0.1" in result.stderr, command
 
 
 @pytest.mark.slow
-def test_a_person_at_a_terminal_is_told_where_it_looked(valkey):
+def test_empty_result_prints_the_server_address_on_a_terminal(valkey):
     screen, terminal = os.openpty()
     try:
         command = [sys.executable, "-m", "redbolt", "ls", "name", "--node", valkey.url]
