@@ -9,7 +9,7 @@ import pytest
 
 import redbolt
 from tests.conformance.cases import rule
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually
 
 
@@ -40,7 +40,7 @@ def test_an_interrupt_at_each_place_of_a_block_leaves_no_lock_renewed(scene, req
     assert exits
 
     for place in places:
-        interrupted(place, block)
+        run_with_interrupt(place, block)
         assert not scene.kept_lock.held, place
         eventually(scene.is_free, what=f"it is free after an interrupt at {place}")
 
@@ -62,7 +62,7 @@ def test_an_interrupt_at_the_start_of_aexit_ends_the_lock_with_its_task(scene):
     for _ in range(2):
         with Interrupt() as nowhere:
             run()
-    assert interrupted(next(place for place in nowhere.seen if place[0].co_name == "__aexit__"), run)
+    assert run_with_interrupt(next(place for place in nowhere.seen if place[0].co_name == "__aexit__"), run)
     eventually(scene.is_free)
 
 

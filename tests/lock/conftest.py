@@ -12,18 +12,18 @@ from tests.support.waiting import Deployment
 
 @pytest.fixture
 def monitor(valkey: LocalNode) -> Iterator[Monitor]:
-    watching = Monitor(valkey)
-    yield watching
-    watching.close()
+    command_monitor = Monitor(valkey)
+    yield command_monitor
+    command_monitor.close()
 
 
 @pytest.fixture
-def witness(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
+def control_lock(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
     with witnesses(deployment) as make:
         yield make
 
 
 @pytest.fixture
 def reentrant_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[Deployment]:
-    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as made:
-        yield made
+    with Deployment("ReentrantLock", engine_kind, list(valkeys)) as deployment:
+        yield deployment

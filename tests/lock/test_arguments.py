@@ -22,7 +22,7 @@ from tests.support.steps import Argv, handshake
 from tests.support.time_checks import check_of_time
 from tests.support.waiting import LOCK_TYPES, Deployment
 
-NO_SECONDS: list[tuple[Any, type[Exception]]] = [
+INVALID_DURATIONS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
     (0.0, ValueError),
     (-0.0, ValueError),
@@ -40,7 +40,7 @@ NO_SECONDS: list[tuple[Any, type[Exception]]] = [
     (1 + 0j, TypeError),
     ([1], TypeError),
 ]
-NO_NAMES: list[tuple[Any, type[Exception]]] = [
+INVALID_NAMES: list[tuple[Any, type[Exception]]] = [
     ("", ValueError),
     (b"", ValueError),
     ("\ud800", ValueError),
@@ -56,7 +56,7 @@ NO_NAMES: list[tuple[Any, type[Exception]]] = [
 ]
 
 
-def refused(kind: type[Exception], call: Callable[..., object], *args: Any, **options: Any) -> str:
+def error_message(kind: type[Exception], call: Callable[..., object], *args: Any, **options: Any) -> str:
     """Check that the call raises exactly this type (a LockError is a ValueError), and return the message."""
     with pytest.raises(kind) as caught:
         call(*args, **options)
@@ -66,13 +66,13 @@ def refused(kind: type[Exception], call: Callable[..., object], *args: Any, **op
 
 
 @pytest.fixture
-def untouched(engine_kind: str) -> Iterator[Lock]:
+def idle_lock(engine_kind: str) -> Iterator[Lock]:
     """A held lock whose node must not get any command during the test."""
 
-    def agree(argv: Argv) -> bytes | None:
+    def grant_everything(argv: Argv) -> bytes | None:
         return {b"SET": OK, b"EVAL": reply(1)}.get(argv[0]) or handshake(argv)
 
-    with ScriptedNode(answer=agree) as node:
+    with ScriptedNode(answer=grant_everything) as node:
         lock = Lock(node.url, "name", 10, engine=engine_kind)
         lock.acquire()
         before = len(node.received())
@@ -86,46 +86,48 @@ def untouched(engine_kind: str) -> Iterator[Lock]:
 # ---- the constructor ----
 
 
-@pytest.mark.parametrize(("name", "error"), NO_NAMES)
-def test_a_name_that_is_none(
+@pytest.mark.parametrize(("name", "error"), INVALID_NAMES)
+def test_invalid_lock_name_is_rejected(
     engine_kind: str, silent: ScriptedNode, name: Any, error: type[Exception]
 ) -> None:
-    assert "name" in refused(error, Lock, silent.url, name, engine=engine_kind)
+    assert "name" in error_message(error, Lock, silent.url, name, engine=engine_kind)
     if name is not None:  # a RedLock may have no name (manager style)
-        assert "name" in refused(error, RedLock, [silent.url], name, engine=engine_kind)
+        assert "name" in error_message(error, RedLock, [silent.url], name, engine=engine_kind)
 
 
 @pytest.mark.parametrize("option", ["timeout", "node_timeout"])
-@pytest.mark.parametrize(("value", "error"), NO_SECONDS)
-def test_a_length_of_time_that_is_none(
+@pytest.mark.parametrize(("value", "error"), INVALID_DURATIONS)
+def test_invalid_timeout_or_node_timeout_is_rejected(
     engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in refused(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
-    assert option in refused(error, RedLock, [silent.url], "name", engine=engine_kind, **{option: value})
+    assert option in error_message(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
+    assert option in error_message(
+        error, RedLock, [silent.url], "name", engine=engine_kind, **{option: value}
+    )
 
 
 @pytest.mark.parametrize("option", ["sleep", "blocking_timeout"])
 @pytest.mark.parametrize(
-    ("value", "error"), [pair for pair in NO_SECONDS if pair[0] != 0 or pair[0] is False]
+    ("value", "error"), [pair for pair in INVALID_DURATIONS if pair[0] != 0 or pair[0] is False]
 )
-def test_a_pause_that_is_none(
+def test_invalid_sleep_or_blocking_timeout_is_rejected(
     engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in refused(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
+    assert option in error_message(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
     lock = Lock(silent.url, "name", engine=engine_kind)
-    assert option in refused(error, lock.acquire, **{option: value})
+    assert option in error_message(error, lock.acquire, **{option: value})
 
 
 @pytest.mark.parametrize("timeout", [0.001, 0.002, 1e-9])
 def test_a_timeout_that_leaves_no_validity_is_rejected(
     engine_kind: str, silent: ScriptedNode, timeout: float
 ) -> None:
-    assert "no validity" in refused(ValueError, Lock, silent.url, "name", timeout, engine=engine_kind)
+    assert "no validity" in error_message(ValueError, Lock, silent.url, "name", timeout, engine=engine_kind)
 
 
 def test_a_drift_factor_that_leaves_no_validity_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     RedLock([silent.url], "name", 0.021, clock_drift_factor=0.9, engine=engine_kind)
-    text = refused(
+    text = error_message(
         ValueError, RedLock, [silent.url], "name", 0.020, clock_drift_factor=0.9, engine=engine_kind
     )
     assert "no validity" in text
@@ -149,11 +151,11 @@ def test_a_drift_factor_that_leaves_no_validity_is_rejected(engine_kind: str, si
         ({"engine": ""}, ValueError),
     ],
 )
-def test_an_option_that_is_none(
+def test_invalid_constructor_option_is_rejected(
     silent: ScriptedNode, options: dict[str, Any], error: type[Exception]
 ) -> None:
-    refused(error, Lock, silent.url, "name", **options)
-    refused(error, RedLock, [silent.url], "name", **options)
+    error_message(error, Lock, silent.url, "name", **options)
+    error_message(error, RedLock, [silent.url], "name", **options)
 
 
 @pytest.mark.parametrize(
@@ -168,17 +170,19 @@ def test_an_option_that_is_none(
         ("3", TypeError),
     ],
 )
-def test_a_quorum_below_a_majority_or_above_all(
+def test_quorum_below_a_majority_or_above_the_node_count_is_rejected(
     engine_kind: str, silent: ScriptedNode, quorum: Any, error: type[Exception]
 ) -> None:
     urls = [f"redis://127.0.0.1:{port}" for port in range(1, 5)] + [silent.url]
-    assert "quorum" in refused(error, RedLock, urls, "name", quorum=quorum, engine=engine_kind)
+    assert "quorum" in error_message(error, RedLock, urls, "name", quorum=quorum, engine=engine_kind)
 
 
 @pytest.mark.parametrize(("nodes", "majority"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)])
-def test_a_majority_is_more_than_half(engine_kind: str, nodes: int, majority: int) -> None:
+def test_default_and_minimum_quorum_is_more_than_half_of_the_nodes(
+    engine_kind: str, nodes: int, majority: int
+) -> None:
     urls = [f"redis://127.0.0.1:{port}" for port in range(1, nodes + 1)]
-    assert f"{majority} (a majority)" in refused(
+    assert f"{majority} (a majority)" in error_message(
         ValueError, RedLock, urls, "name", quorum=majority - 1, engine=engine_kind
     )
     RedLock(urls, "name", quorum=majority, engine=engine_kind, node_timeout=PATIENT)
@@ -198,10 +202,10 @@ def test_a_majority_is_more_than_half(engine_kind: str, nodes: int, majority: in
         (None, TypeError),
     ],
 )
-def test_a_drift_factor_that_is_none(
+def test_invalid_drift_factor_is_rejected(
     engine_kind: str, silent: ScriptedNode, factor: Any, error: type[Exception]
 ) -> None:
-    assert "drift_factor" in refused(
+    assert "drift_factor" in error_message(
         error, RedLock, [silent.url], "name", clock_drift_factor=factor, engine=engine_kind
     )
 
@@ -209,10 +213,12 @@ def test_a_drift_factor_that_is_none(
 # ---- the nodes ----
 
 
-def test_no_nodes(engine_kind: str) -> None:
-    nothing: Any
-    for nothing in ([], (), iter(())):
-        assert "at least one server" in refused(ValueError, RedLock, nothing, "name", engine=engine_kind)
+def test_redlock_rejects_an_empty_node_list(engine_kind: str) -> None:
+    no_nodes: Any
+    for no_nodes in ([], (), iter(())):
+        assert "at least one server" in error_message(
+            ValueError, RedLock, no_nodes, "name", engine=engine_kind
+        )
 
 
 @pytest.mark.parametrize(
@@ -229,17 +235,19 @@ def test_no_nodes(engine_kind: str) -> None:
         ("unix:///run/valkey.sock", "unix:///run/valkey.sock?db=1"),
     ],
 )
-def test_the_same_node_twice(engine_kind: str, silent: ScriptedNode, one: str, other: str) -> None:
-    text = refused(ValueError, RedLock, [one, silent.url, other], "name", engine=engine_kind)
+def test_redlock_rejects_the_same_server_listed_twice(
+    engine_kind: str, silent: ScriptedNode, one: str, other: str
+) -> None:
+    text = error_message(ValueError, RedLock, [one, silent.url, other], "name", engine=engine_kind)
     assert "the same server is listed twice" in text
     assert "two" not in text.replace("twice", "")  # the password is not shown
     clients = [redis.Redis.from_url(one), redbolt.Node.from_url(other)]
-    assert "the same server is listed twice" in refused(
+    assert "the same server is listed twice" in error_message(
         ValueError, RedLock, clients, "name", engine=engine_kind
     )
 
 
-def test_one_node_where_a_sequence_is_wanted(engine_kind: str, silent: ScriptedNode) -> None:
+def test_redlock_rejects_a_single_node_instead_of_a_sequence(engine_kind: str, silent: ScriptedNode) -> None:
     one: Any
     for one in (
         silent.url,
@@ -247,15 +255,17 @@ def test_one_node_where_a_sequence_is_wanted(engine_kind: str, silent: ScriptedN
         redbolt.Node.from_url(silent.url),
         redis.Redis.from_url(silent.url),
     ):
-        assert "sequence" in refused(TypeError, RedLock, one, "name", engine=engine_kind)
-    refused(TypeError, RedLock, 5, "name", engine=engine_kind)
-    refused(TypeError, RedLock, None, "name", engine=engine_kind)
+        assert "sequence" in error_message(TypeError, RedLock, one, "name", engine=engine_kind)
+    error_message(TypeError, RedLock, 5, "name", engine=engine_kind)
+    error_message(TypeError, RedLock, None, "name", engine=engine_kind)
 
 
-def test_a_sequence_where_one_node_is_wanted(engine_kind: str, silent: ScriptedNode) -> None:
-    for many in ([silent.url], (silent.url,), None, 6379, silent.url.encode()):
-        refused(TypeError, Lock, many, "name", engine=engine_kind)
-        refused(TypeError, RedLock, [many], "name", engine=engine_kind)
+def test_sequence_or_other_type_instead_of_a_node_raises_type_error(
+    engine_kind: str, silent: ScriptedNode
+) -> None:
+    for not_a_node in ([silent.url], (silent.url,), None, 6379, silent.url.encode()):
+        error_message(TypeError, Lock, not_a_node, "name", engine=engine_kind)
+        error_message(TypeError, RedLock, [not_a_node], "name", engine=engine_kind)
 
 
 # ---- the methods ----
@@ -273,35 +283,35 @@ def test_a_sequence_where_one_node_is_wanted(engine_kind: str, silent: ScriptedN
         (("x",), TypeError),
     ],
 )
-def test_a_token_that_is_none(
+def test_acquire_rejects_an_invalid_token(
     engine_kind: str, silent: ScriptedNode, token: Any, error: type[Exception]
 ) -> None:
     lock = Lock(silent.url, "name", engine=engine_kind)
-    assert "token" in refused(error, lock.acquire, token=token)
+    assert "token" in error_message(error, lock.acquire, token=token)
     assert not lock.held
 
 
 @pytest.mark.parametrize("blocking", [1, 0, "no", 0.5])
-def test_a_blocking_that_is_none(engine_kind: str, silent: ScriptedNode, blocking: Any) -> None:
-    assert "blocking" in refused(
+def test_acquire_rejects_non_boolean_blocking(engine_kind: str, silent: ScriptedNode, blocking: Any) -> None:
+    assert "blocking" in error_message(
         TypeError, Lock(silent.url, "name", engine=engine_kind).acquire, blocking=blocking
     )
 
 
-def test_an_extend_that_is_none(untouched: Lock) -> None:
-    for value, error in NO_SECONDS:
-        assert "additional_time" in refused(error, untouched.extend, value)
-        assert "additional_time" in refused(error, untouched.extend, value, replace_ttl=True)
+def test_extend_rejects_invalid_arguments(idle_lock: Lock) -> None:
+    for value, error in INVALID_DURATIONS:
+        assert "additional_time" in error_message(error, idle_lock.extend, value)
+        assert "additional_time" in error_message(error, idle_lock.extend, value, replace_ttl=True)
     for flag in (1, 0, None, "yes"):
-        assert "replace_ttl" in refused(TypeError, untouched.extend, 1, replace_ttl=flag)
+        assert "replace_ttl" in error_message(TypeError, idle_lock.extend, 1, replace_ttl=flag)
 
 
-def test_an_extend_that_leaves_no_validity_is_rejected(untouched: Lock) -> None:
+def test_an_extend_that_leaves_no_validity_is_rejected(idle_lock: Lock) -> None:
     for value in (0.001, 0.002):
-        assert "no validity" in refused(ValueError, untouched.extend, value, replace_ttl=True)
+        assert "no validity" in error_message(ValueError, idle_lock.extend, value, replace_ttl=True)
 
 
-WRONG_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
+INVALID_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
     (lambda lock: lock.acquire(sleep=-1), ValueError),
     (lambda lock: lock.acquire(sleep=b"1"), TypeError),
     (lambda lock: lock.acquire(blocking=1), TypeError),
@@ -319,7 +329,7 @@ WRONG_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
 
 @each_way
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_a_wrong_call_sends_nothing_and_leaves_a_held_lock_as_it_is(
+def test_invalid_call_sends_nothing_and_leaves_the_lease_unchanged(
     engine_kind: str, valkeys: LocalNodes, actors: Actors, lock_type: str
 ) -> None:
     with Deployment(lock_type, engine_kind, list(valkeys), classes=actors.classes) as deployment:
@@ -328,7 +338,7 @@ def test_a_wrong_call_sends_nothing_and_leaves_a_held_lock_as_it_is(
             all_answered(held)
             until_ns = held.lease.valid_until_ns
             with Monitor(deployment.servers[0]) as monitor:
-                for call, error in WRONG_CALLS:
+                for call, error in INVALID_CALLS:
                     for lock in (held, free):
                         with pytest.raises(error):
                             call(lock)
@@ -375,7 +385,7 @@ def test_names_are_kept_byte_for_byte(engine_kind: str, node: LocalNode) -> None
         assert raw(node, "DBSIZE") == 0
 
 
-def test_a_prefix_and_a_name_of_different_types(engine_kind: str, valkey: LocalNode) -> None:
+def test_prefix_and_name_may_mix_str_and_bytes(engine_kind: str, valkey: LocalNode) -> None:
     for prefix, name in (("ключ:", b"\xff"), (b"\xff", "ключ"), (b"a", b"b"), ("", "x")):
         with Lock(valkey.url, name, prefix=prefix, engine=engine_kind):
             parts = [part.encode() if isinstance(part, str) else part for part in (prefix, name)]
@@ -384,7 +394,7 @@ def test_a_prefix_and_a_name_of_different_types(engine_kind: str, valkey: LocalN
 
 # ---- a key of another type ----
 
-FOREIGN = {
+OTHER_KEY_TYPES = {
     "list": ("RPUSH", "name", "a", "b"),
     "hash": ("HSET", "name", "field", "value"),
     "set": ("SADD", "name", "a"),
@@ -397,7 +407,7 @@ FOREIGN = {
 def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
     engine_kind: str, nodes: LocalNodes
 ) -> None:
-    for what, command in FOREIGN.items():
+    for key_type, command in OTHER_KEY_TYPES.items():
         for node in nodes:
             raw(node, "DEL", "name")
             raw(node, *command)
@@ -413,18 +423,18 @@ def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
                     pytest.fail("this block must not run")
             assert not lock.held
             with check_of_time():
-                assert f"holds a {what}" in str(caught.value)
+                assert f"holds a {key_type}" in str(caught.value)
         assert [raw(node, "DUMP", "name") for node in nodes] == before
         assert [raw(node, "PTTL", "name") for node in nodes] == [-1] * 5
         eventually(lambda: [raw(node, "DBSIZE") for node in nodes] == [1] * 5)
 
 
-def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(
+def test_key_replaced_by_another_type_raises_lock_lost_and_is_not_changed(
     engine_kind: str, nodes: LocalNodes
 ) -> None:
     urls = [node.url for node in nodes]
 
-    def replaced(lock: Lock) -> Lock:
+    def acquire_then_replace_key(lock: Lock) -> Lock:
         lock.acquire()
         eventually(lambda: all(raw(node, "EXISTS", "name") for node in lock_nodes(lock, nodes)))
         for node in nodes:
@@ -436,11 +446,11 @@ def test_a_key_that_turned_into_another_type_is_lost_and_stays_as_it_is(
         lambda: Lock(urls[0], "name", engine=engine_kind),
         lambda: RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT),
     ):
-        for verb in (Lock.release, Lock.reacquire, lambda lock: lock.extend(1)):
-            lock = replaced(make())
+        for operation in (Lock.release, Lock.reacquire, lambda lock: lock.extend(1)):
+            lock = acquire_then_replace_key(make())
             assert lock.owned() is False
             with pytest.raises(redbolt.LockLost):
-                verb(lock)
+                operation(lock)
             assert not lock.held
             assert [raw(node, "LRANGE", "name", 0, -1) for node in nodes] == [[b"a", b"b"]] * 5
             assert [raw(node, "PTTL", "name") for node in nodes] == [-1] * 5

@@ -19,16 +19,16 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import ignore_rest
 from tests.support.time_checks import check_of_time
 
-Move = Callable[[float], None]
+AdvanceClock = Callable[[float], None]
 HOUR = 3600.0
-LATE = 0.95 * _clock.NEVER / 1e9  # seconds: near the end of the range of the clock
-E = 0.15 * SLACK
+NEAR_CLOCK_MAX = 0.95 * _clock.NEVER / 1e9  # seconds: near the end of the range of the clock
+SCHEDULING_DELAY = 0.15 * SLACK
 
 
-def test_both_engines_read_the_clock_of_the_library(engine_of, clock: Move) -> None:
+def test_both_engines_read_the_clock_of_the_library(engine_of, clock: AdvanceClock) -> None:
     with ScriptedNode(answer=by_name(SET=OK)) as node:
         engine = engine_of(node.url)
-        for jump in (0.0, HOUR, 100 * HOUR, LATE):
+        for jump in (0.0, HOUR, 100 * HOUR, NEAR_CLOCK_MAX):
             clock(jump)
             before = now_ns()
             votes = attempt(engine, token=None, lease=10.0)
@@ -37,8 +37,8 @@ def test_both_engines_read_the_clock_of_the_library(engine_of, clock: Move) -> N
             assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
 
 
-@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
-def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base: float) -> None:
+@pytest.mark.parametrize("base", [0.0, HOUR, NEAR_CLOCK_MAX])
+def test_validity_follows_the_clock(engine_kind: str, valkey, clock: AdvanceClock, base: float) -> None:
     clock(base)
     lock = redbolt.Lock(valkey.url, "name", timeout=HOUR, engine=engine_kind)
     assert lock.acquire()
@@ -59,41 +59,41 @@ def test_validity_follows_the_clock(engine_kind: str, valkey, clock: Move, base:
     assert raw(valkey, "EXISTS", "name") == 0
 
 
-@pytest.mark.parametrize("base", [0.0, HOUR, LATE])
+@pytest.mark.parametrize("base", [0.0, HOUR, NEAR_CLOCK_MAX])
 def test_a_tracking_waiter_retries_when_the_lease_expires_by_the_local_clock(
-    engine_kind: str, valkey, clock: Move, base: float
+    engine_kind: str, valkey, clock: AdvanceClock, base: float
 ) -> None:
     clock(base)
     raw(valkey, "SET", "name", "somebody else", "PX", 1_000_000)
     lock = redbolt.Lock(valkey.url, "name", timeout=10 * HOUR, engine=engine_kind, waiting="tracking")
     raw(valkey, "CONFIG", "RESETSTAT")
     waiting = InBackground(lock.acquire)
-    eventually(lambda: calls(valkey, "pttl"))
+    eventually(lambda: call_count(valkey, "pttl"))
     time.sleep(0.02)
-    assert tries(valkey) == 1
+    assert attempt_count(valkey) == 1
     for _ in range(5):  # at the first jump the TTL may not be known yet
         clock(1001.0)
         try:
-            eventually(lambda: tries(valkey) > 1, 0.2)
+            eventually(lambda: attempt_count(valkey) > 1, 0.2)
         except AssertionError:
             continue
         break
-    assert 2 <= tries(valkey) <= 3
+    assert 2 <= attempt_count(valkey) <= 3
     assert waiting.is_alive()  # the server's clock does not jump
     raw(valkey, "DEL", "name")
     assert waiting.result() is True
 
 
-def calls(node, name: str) -> int:
+def call_count(node, name: str) -> int:
     return raw(node, "INFO", "commandstats").get(f"cmdstat_{name}", {}).get("calls", 0)
 
 
-def tries(node) -> int:
-    return calls(node, "set")
+def attempt_count(node) -> int:
+    return call_count(node, "set")
 
 
 @pytest.mark.timing
-def test_a_request_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> None:
+def test_clock_jump_times_out_a_pending_request(engine_of, clock: AdvanceClock) -> None:
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
         waiting = InBackground(lambda: attempt(engine, limit=HOUR))
@@ -102,16 +102,16 @@ def test_a_request_that_waits_is_ended_by_the_clock(engine_of, clock: Move) -> N
         clock(HOUR * SLACK + 1)
         votes = waiting.result()
         with check_of_time():
-            assert time.monotonic() - started < 0.1 * SLACK + E
+            assert time.monotonic() - started < 0.1 * SLACK + SCHEDULING_DELAY
         assert said(votes) == [FAULT]
         assert causes(votes)[0].startswith("no answer within")
         engine.close()
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("base", [0.0, LATE])
+@pytest.mark.parametrize("base", [0.0, NEAR_CLOCK_MAX])
 def test_a_resumed_node_is_used_again_with_a_large_clock_value(
-    engine_kind: str, valkeys, clock: Move, base: float
+    engine_kind: str, valkeys, clock: AdvanceClock, base: float
 ) -> None:
     clock(base)
     lock = redbolt.RedLock(
@@ -124,14 +124,14 @@ def test_a_resumed_node_is_used_again_with_a_large_clock_value(
     valkeys[0].resume()
     engine = lock._lock_engine
 
-    def all_five() -> bool:
+    def all_nodes_grant() -> bool:
         votes = attempt(engine, b"other", None, quorum=5, limit=0.1)
         return votes.verdict == GRANTED
 
-    eventually(all_five)
+    eventually(all_nodes_grant)
 
 
-def test_now_ns_counts_real_time_and_follows_a_clock_jump(clock: Move) -> None:
+def test_now_ns_counts_real_time_and_follows_a_clock_jump(clock: AdvanceClock) -> None:
     real, before = time.monotonic_ns(), now_ns()
     time.sleep(0.05)
     after, real_after = now_ns(), time.monotonic_ns()
@@ -140,7 +140,7 @@ def test_now_ns_counts_real_time_and_follows_a_clock_jump(clock: Move) -> None:
     assert now_ns() - after >= HOUR * 1e9
 
 
-def test_sleepers_are_woken_by_the_clock(clock: Move) -> None:
+def test_clock_jump_wakes_sleeping_threads(clock: AdvanceClock) -> None:
     done = threading.Event()
 
     def sleep() -> None:

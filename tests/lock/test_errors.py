@@ -31,8 +31,8 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, handshake, hang_up
 from tests.support.time_checks import check_of_time
 
-E = 0.15 * SLACK
-LEAVES = (LockLost, LockTimeout, NodesUnavailable, ReleaseUnconfirmed, SetupError)
+SCHEDULING_DELAY = 0.15 * SLACK
+LEAF_ERRORS = (LockLost, LockTimeout, NodesUnavailable, ReleaseUnconfirmed, SetupError)
 
 # ---- the class hierarchy ----
 
@@ -50,18 +50,20 @@ LEAVES = (LockLost, LockTimeout, NodesUnavailable, ReleaseUnconfirmed, SetupErro
         (SetupError, (LockError,)),
     ],
 )
-def test_the_tree(kind: type[Exception], bases: tuple[type[Exception], ...]) -> None:
+def test_error_classes_have_the_expected_bases(
+    kind: type[Exception], bases: tuple[type[Exception], ...]
+) -> None:
     for base in bases:
         assert issubclass(kind, base)
 
 
-def test_no_leaf_is_caught_by_another() -> None:
-    for one in LEAVES:
-        assert [other for other in LEAVES if issubclass(one, other)] == [one]
+def test_no_leaf_error_subclasses_another_leaf_error() -> None:
+    for one in LEAF_ERRORS:
+        assert [other for other in LEAF_ERRORS if issubclass(one, other)] == [one]
 
 
-@pytest.mark.parametrize("kind", [LockError, LockNotOwned, *LEAVES])
-def test_an_error_carries_facts_and_survives_pickling(kind: type[LockError]) -> None:
+@pytest.mark.parametrize("kind", [LockError, LockNotOwned, *LEAF_ERRORS])
+def test_lock_name_and_causes_survive_pickling_and_copying(kind: type[LockError]) -> None:
     original = kind("cannot do it", b"na\xffme", {"127.0.0.1:1": "away", "unix:/run/v": "full"})
     for one in (original, pickle.loads(pickle.dumps(original)), copy.copy(original), copy.deepcopy(original)):
         assert type(one) is kind
@@ -70,7 +72,7 @@ def test_an_error_carries_facts_and_survives_pickling(kind: type[LockError]) -> 
         assert str(one) == "cannot do it [127.0.0.1:1: away; unix:/run/v: full]"
 
 
-def test_an_error_without_facts() -> None:
+def test_error_message_lock_name_and_causes_are_optional() -> None:
     one = LockError("no")
     assert (str(one), one.lock_name, one.causes) == ("no", None, {})
     assert str(pickle.loads(pickle.dumps(one))) == "no"
@@ -78,23 +80,23 @@ def test_an_error_without_facts() -> None:
     assert str(LockError(causes={"a": "away"})) == "[a: away]"
 
 
-@pytest.mark.parametrize("kind", [LockError, LockNotOwned, *LEAVES])
-def test_an_error_has_its_kind_and_its_message_with_every_redis_py(kind: type[LockError]) -> None:
-    """The str is no printed tuple (as in redis-py 5 and 6), and the repr has the text (in 8 it has none)."""
+@pytest.mark.parametrize("kind", [LockError, LockNotOwned, *LEAF_ERRORS])
+def test_error_str_and_repr_do_not_depend_on_the_redis_py_version(kind: type[LockError]) -> None:
+    """In redis-py 5 and 6 the inherited str is a tuple, and in 8 the inherited repr lacks the message."""
     for one in (kind("no", "name", {"a": "away"}), kind("no", lock_name=b"name", causes={"a": "away"})):
-        for same in (one, copy.copy(one), pickle.loads(pickle.dumps(one))):
-            assert str(same) == same.message == "no [a: away]"
-            assert repr(same) == f"{kind.__name__}('no [a: away]')"
-            assert same.args == ("no [a: away]",)
+        for duplicate in (one, copy.copy(one), pickle.loads(pickle.dumps(one))):
+            assert str(duplicate) == duplicate.message == "no [a: away]"
+            assert repr(duplicate) == f"{kind.__name__}('no [a: away]')"
+            assert duplicate.args == ("no [a: away]",)
     assert repr(RedboltError("no")) == "RedboltError('no')"
 
 
-def test_a_copy_has_the_notes_and_what_redis_py_adds() -> None:
+def test_copied_error_keeps_its_notes_and_redis_py_attributes() -> None:
     one = NodesUnavailable("no", "name")
     one.add_note("seen on Monday")
-    for same in (copy.copy(one), pickle.loads(pickle.dumps(one))):
-        assert vars(same) == vars(one)
-        assert same.__notes__ == ["seen on Monday"]
+    for duplicate in (copy.copy(one), pickle.loads(pickle.dumps(one))):
+        assert vars(duplicate) == vars(one)
+        assert duplicate.__notes__ == ["seen on Monday"]
 
 
 @pytest.mark.parametrize(
@@ -115,13 +117,13 @@ def test_a_message_names_the_lock_as_it_was_typed(
         lock.release()
     assert f"lock {shown}: " in str(caught.value)
     raw(valkey, "SET", name, "somebody else's")
-    with pytest.raises(LockTimeout) as taken:
+    with pytest.raises(LockTimeout) as timed_out:
         lock.__enter__()
-    assert f"waiting for lock {shown}:" in str(taken.value)
+    assert f"waiting for lock {shown}:" in str(timed_out.value)
     valkey.kill()
-    with pytest.raises(NodesUnavailable) as away:
+    with pytest.raises(NodesUnavailable) as unavailable:
         lock.acquire()
-    assert f"acquire {shown}: " in str(away.value)
+    assert f"acquire {shown}: " in str(unavailable.value)
 
 
 # ---- which error is raised ----
@@ -154,14 +156,14 @@ def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valk
     lock.acquire()
     for node in list(valkeys)[:4]:
         node.kill()
-    for verb in (lock.locked, lock.owned):
+    for operation in (lock.locked, lock.owned):
         with pytest.raises(NodesUnavailable, match="cannot tell"):
-            verb()
+            operation()
     assert lock.held
 
 
 @pytest.mark.parametrize(
-    ("answer", "expected"),
+    ("server_error", "expected"),
     [
         ("LOADING server is loading the dataset in memory", NodesUnavailable),
         ("BUSY server is busy running a script", NodesUnavailable),
@@ -180,16 +182,18 @@ def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valk
         ("ERR DB index is out of range", SetupError),
     ],
 )
-def test_what_the_node_answers_decides(engine_kind: str, answer: str, expected: type[LockError]) -> None:
-    def answers(argv: Argv) -> bytes | None:
-        return error(answer) if argv[0] == b"SET" else handshake(argv)
+def test_server_error_reply_determines_the_exception_type(
+    engine_kind: str, server_error: str, expected: type[LockError]
+) -> None:
+    def respond(argv: Argv) -> bytes | None:
+        return error(server_error) if argv[0] == b"SET" else handshake(argv)
 
-    with ScriptedNode(answer=answers) as node:
+    with ScriptedNode(answer=respond) as node:
         lock = Lock(node.url, "name", engine=engine_kind)
         with pytest.raises(expected) as caught:
             lock.acquire(blocking=False)
         assert caught.type is expected
-        assert answer.strip() in caught.value.causes[f"127.0.0.1:{node.port}"].strip()
+        assert server_error.strip() in caught.value.causes[f"127.0.0.1:{node.port}"].strip()
         assert not lock.held
 
 
@@ -202,11 +206,11 @@ def test_a_permission_error_is_raised_without_a_retry(engine_kind: str) -> None:
         with pytest.raises(SetupError):
             Lock(node.url, "name", engine=engine_kind).acquire()
         with check_of_time():
-            assert time.monotonic() - started < E
+            assert time.monotonic() - started < SCHEDULING_DELAY
         assert len(node.received("SET")) == 1
 
 
-def test_a_minority_that_is_not_set_up_is_no_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_misconfigured_minority_does_not_raise_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
     with ScriptedNode(answer=lambda argv: handshake(argv) or error("NOPERM no")) as node:
         lock = RedLock(
             [node.url, valkeys[0].url, valkeys[1].url], "name", engine=engine_kind, node_timeout=PATIENT
@@ -221,8 +225,8 @@ def test_a_minority_that_is_not_set_up_is_no_setup_error(engine_kind: str, valke
 
 def test_a_server_at_its_client_limit_raises_nodes_unavailable(engine_kind: str) -> None:
     with LocalNodes(config=("--maxclients", "1")) as nodes:
-        with redis.Redis.from_url(nodes[0].url) as guest:
-            guest.ping()
+        with redis.Redis.from_url(nodes[0].url) as other_client:
+            other_client.ping()
             with pytest.raises(NodesUnavailable, match="max number of clients") as caught:
                 Lock(nodes[0].url, "name", engine=engine_kind).acquire(blocking=False)
             assert caught.type is NodesUnavailable
@@ -245,23 +249,23 @@ def test_names_in_messages_are_quoted(
     lock, other = Lock(valkey.url, name, engine=engine_kind), Lock(valkey.url, name, engine=engine_kind)
     texts = []
 
-    def note(trouble: Any) -> None:
+    def record_error(failing_call: Any) -> None:
         with pytest.raises(LockError) as caught:
-            trouble()
+            failing_call()
         texts.append(str(caught.value))
 
     lock.acquire()
-    note(lock.acquire)
-    note(other.release)
-    note(lambda: other.extend(1))
+    record_error(lock.acquire)
+    record_error(other.release)
+    record_error(lambda: other.extend(1))
     other.blocking = False
-    note(other.__enter__)
+    record_error(other.__enter__)
     raw(valkey, "DEL", name)
-    note(lambda: lock.extend(1))
-    note(lock.release)
+    record_error(lambda: lock.extend(1))
+    record_error(lock.release)
     valkey.kill()
-    note(lambda: lock.acquire(blocking=False))
-    note(lock.locked)
+    record_error(lambda: lock.acquire(blocking=False))
+    record_error(lock.locked)
     with caplog.at_level(logging.DEBUG):
         valkey.start()
         assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK)
@@ -295,19 +299,19 @@ def test_waiting_for_a_held_lock_logs_nothing(
     assert caplog.records == []
 
 
-def test_the_type_of_the_key_is_asked_once(engine_kind: str) -> None:
-    def answers(argv: Argv) -> bytes | None:
+def test_waiting_acquire_queries_the_key_type_only_once(engine_kind: str) -> None:
+    def respond(argv: Argv) -> bytes | None:
         return {b"SET": NIL, b"TYPE": b"+string\r\n", b"PTTL": b":9\r\n", b"GETRANGE": NIL}.get(
             argv[0]
         ) or handshake(argv)
 
-    with ScriptedNode(answer=answers) as node:
+    with ScriptedNode(answer=respond) as node:
         lock = Lock(node.url, "name", engine=engine_kind, waiting="polling")
         assert lock.acquire(sleep=0.01, blocking_timeout=1) is False
         assert len(node.received("SET")) > 3
         assert len(node.received("TYPE")) == 1
         assert lock.acquire(blocking=False) is False
-        assert len(node.received("TYPE")) == 1  # an acquire that does not wait does not ask
+        assert len(node.received("TYPE")) == 1  # a non-blocking acquire sends no TYPE
 
 
 @pytest.mark.every_case

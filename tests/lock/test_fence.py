@@ -31,26 +31,26 @@ def make(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) 
     return lock
 
 
-def test_it_grows_with_each_holder_and_stays_during_a_lease(make: Callable[..., Any]) -> None:
-    seen = []
+def test_fence_increases_per_holder_and_is_constant_during_a_lease(make: Callable[..., Any]) -> None:
+    fences = []
     for _ in range(3):
         lock = make()
         assert lock.fence is None
         with lock:
-            seen += [lock.fence, lock.lease.fence]
+            fences += [lock.fence, lock.lease.fence]
             lock.extend(5)
-            seen.append(lock.fence)
-    assert seen[0] == seen[1] == seen[2] < seen[3] == seen[5] < seen[6]
+            fences.append(lock.fence)
+    assert fences[0] == fences[1] == fences[2] < fences[3] == fences[5] < fences[6]
 
 
-def test_it_grows_among_threads_tasks_and_processes_that_compete(make: Callable[..., Any]) -> None:
-    seen: list[int] = []
+def test_fence_increases_across_contending_threads_and_tasks(make: Callable[..., Any]) -> None:
+    fences: list[int] = []
     lock, other = make(), make(local_queue=False)
 
     def work(lock: Any) -> None:
         for _ in range(5):
             with lock:
-                seen.append(lock.fence)
+                fences.append(lock.fence)
 
     threads = [threading.Thread(target=work, args=(each,)) for each in (lock, other) * 4]
     for thread in threads:
@@ -63,36 +63,40 @@ def test_it_grows_among_threads_tasks_and_processes_that_compete(make: Callable[
 
         async def work() -> None:
             async with lock:
-                seen.append(lock.fence)
+                fences.append(lock.fence)
 
         await asyncio.gather(*[work() for _ in range(8)])
 
     asyncio.run(main())
-    assert len(seen) == 48
-    assert seen == sorted(set(seen))
+    assert len(fences) == 48
+    assert fences == sorted(set(fences))
 
 
 @pytest.mark.parametrize("transactions", [False, True])
-def test_it_grows_behind_holders_that_have_none(engine_kind: str, valkey: Any, transactions: bool) -> None:
+def test_fence_increases_after_a_hand_off_from_an_unfenced_holder(
+    engine_kind: str, valkey: Any, transactions: bool
+) -> None:
     """Locks with a fence and without one share a name in this process."""
     locks = [redbolt.Lock(valkey.url, "lock", 10, engine=engine_kind, fence=fence) for fence in (False, True)]
     blocks = [lock.transaction if transactions else lambda lock=lock: lock for lock in locks]
-    seen: list[int | None] = []
+    fences: list[int | None] = []
 
     def follow() -> None:
         with blocks[1]():
-            seen.append(locks[1].fence)
+            fences.append(locks[1].fence)
 
     for _ in range(2):
         with blocks[0]():
             following = InBackground(follow)
             eventually(lambda: locks[1]._wait_queue.waiters, what="it waits")
         following.result()
-    assert seen[0] < seen[1]  # type: ignore[operator]
+    assert fences[0] < fences[1]  # type: ignore[operator]
 
 
-def test_a_counter_that_is_gone_begins_with_the_time(make: Callable[..., Any], valkeys: LocalNodes) -> None:
-    """It is gone after 30 days without use, or when a server has lost its memory."""
+def test_missing_fence_counter_restarts_from_the_current_time(
+    make: Callable[..., Any], valkeys: LocalNodes
+) -> None:
+    """The counter disappears after 30 days without use, or when a server loses its data."""
     with make() as lock:
         before = lock.fence
         assert 0 < raw(valkeys[0], "PTTL", COUNTER) <= 30 * 86_400_000
@@ -103,8 +107,10 @@ def test_a_counter_that_is_gone_begins_with_the_time(make: Callable[..., Any], v
         assert lock.fence > before
 
 
-def test_a_counter_that_is_gone_while_the_lock_is_busy(make: Callable[..., Any], valkeys: LocalNodes) -> None:
-    """The holders do not count ahead of the time with which the next counter begins."""
+def test_fence_increases_if_the_counter_is_lost_after_rapid_acquisitions(
+    make: Callable[..., Any], valkeys: LocalNodes
+) -> None:
+    """The counter never runs ahead of the clock, from which a new counter starts."""
     lock = make()
     for _ in range(50):
         with lock:
@@ -115,8 +121,10 @@ def test_a_counter_that_is_gone_while_the_lock_is_busy(make: Callable[..., Any],
         assert lock.fence > before
 
 
-def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalNodes) -> None:
-    """A quorum is far ahead of the others. One of these nodes is away when the next holder comes."""
+def test_highest_fence_is_stored_on_a_quorum_and_survives_a_node_failure(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    """A quorum's counters are far ahead of the others. One of these nodes is down at the next acquire."""
     for number, server in enumerate(valkeys[:3]):
         raw(server, "SET", COUNTER, 5 * 10**15 + number)
     options: dict[str, Any] = {"timeout": 10, "engine": engine_kind, "fence": True, "node_timeout": 5}
@@ -133,7 +141,7 @@ def test_a_quorum_agrees_on_the_highest_number(engine_kind: str, valkeys: LocalN
         valkeys[0].start(empty=True)
 
 
-def test_without_a_quorum_for_the_number_the_lock_is_not_held(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_acquire_fails_if_no_quorum_can_increment_the_fence(engine_kind: str, valkeys: LocalNodes) -> None:
     """Three of five servers have a counter that cannot be raised."""
     lock = redbolt.RedLock(
         urls_of(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, node_timeout=1, blocking=False
@@ -149,7 +157,9 @@ def test_without_a_quorum_for_the_number_the_lock_is_not_held(engine_kind: str, 
     lock.release()
 
 
-def test_a_counter_that_cannot_be_incremented(make: Callable[..., Any], valkeys: LocalNodes) -> None:
+def test_fence_counter_of_the_wrong_type_raises_setup_error(
+    make: Callable[..., Any], valkeys: LocalNodes
+) -> None:
     for server in valkeys:
         raw(server, "RPUSH", COUNTER, "no number")
     with pytest.raises(redbolt.SetupError, match=r"refuse to increment 'redbolt_fence:\{lock\}'. Allow"):
@@ -159,7 +169,9 @@ def test_a_counter_that_cannot_be_incremented(make: Callable[..., Any], valkeys:
     eventually(lambda: not any(raw(server, "EXISTS", "lock") for server in valkeys))
 
 
-def test_locks_without_a_fence(engine_kind: str, valkey: Any) -> None:
+def test_fence_is_available_only_with_fence_true_on_a_non_reentrant_lock(
+    engine_kind: str, valkey: Any
+) -> None:
     with (
         redbolt.Lock(valkey.url, "lock", engine=engine_kind) as lock,
         pytest.raises(AttributeError, match="fence=True"),

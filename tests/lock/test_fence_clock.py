@@ -9,7 +9,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base.log import warn_once
-from tests.lock.family.test_permissions import COMMANDS, knows
+from tests.lock.family.test_permissions import COMMANDS, has_command
 from tests.support import old_release
 from tests.support.clients import raw
 
@@ -30,8 +30,8 @@ def next_fence(request, lock_type, engine_kind, valkeys):
         async with lock:
             return lock.fence
 
-    def take(login=""):
-        urls = [node.url.replace("//", f"//{login}") for node in valkeys]
+    def acquire_fence(credentials=""):
+        urls = [node.url.replace("//", f"//{credentials}") for node in valkeys]
         options = {} if lock_type == "FencedLock" else {"fence": True}
         servers = urls if lock_type == "RedLock" else urls[0]
         lock = getattr(request.param, lock_type)(servers, "lock", engine=engine_kind, **options)
@@ -40,50 +40,63 @@ def next_fence(request, lock_type, engine_kind, valkeys):
         with lock:
             return lock.fence
 
-    return take
+    return acquire_fence
 
 
-def test_a_counter_that_is_out_of_date(next_fence, counter, valkeys):
+def test_fence_increases_after_the_counter_is_rolled_back(next_fence, counter, valkeys):
     saved, _, highest = (next_fence() for _ in range(3))
     for node in valkeys:
         raw(node, "SET", counter, saved)
     assert next_fence() > highest
 
 
-def test_a_counter_that_is_ahead_of_the_clock(next_fence, counter, valkeys):
+def test_fence_increases_if_the_counter_is_ahead_of_the_clock(next_fence, counter, valkeys):
     for node in valkeys:
         raw(node, "SET", counter, 5 * 10**15)
     assert 5 * 10**15 < next_fence() < next_fence()
 
 
-def test_the_clock_of_the_client_does_not_count(next_fence, monkeypatch):
+def test_fence_ignores_the_client_clock(next_fence, monkeypatch):
     monkeypatch.setattr("redbolt._operations.fence.time", SimpleNamespace(time_ns=lambda: 5 * 10**18))
     assert time.time_ns() // 1000 < next_fence() <= time.time_ns() // 1000
 
 
-def test_a_user_without_time_counts_and_is_warned_once(next_fence, lock_type, valkeys, caplog):
+def test_fence_increases_without_time_permission_and_warns_once(next_fence, lock_type, valkeys, caplog):
     warn_once.cache_clear()
     begun = time.time_ns() // 1000
     try:
         for node in valkeys:
-            rights = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
-            raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">pw", "~*", "&*", *rights, "+incr", "-time")
-        seen = [begun, *(next_fence(login) for login in ("clerk:pw@", "") * 3)]
+            permissions = [f"+{name}" for name in COMMANDS[lock_type] if has_command(node, name)]
+            raw(
+                node,
+                "ACL",
+                "SETUSER",
+                "clerk",
+                "reset",
+                "on",
+                ">pw",
+                "~*",
+                "&*",
+                *permissions,
+                "+incr",
+                "-time",
+            )
+        fences = [begun, *(next_fence(credentials) for credentials in ("clerk:pw@", "") * 3)]
     finally:
         for node in valkeys:
             raw(node, "ACL", "DELUSER", "clerk")
-    assert seen == sorted(set(seen))
+    assert fences == sorted(set(fences))
     assert caplog.text.count("Allow the TIME and EVAL commands") == 1
 
 
 @pytest.mark.slow
-def test_they_rise_in_turns_with_the_earlier_release(next_fence, lock_type, valkeys):
+def test_fence_increases_when_alternating_with_an_older_redbolt_version(next_fence, lock_type, valkeys):
     servers = [node.url for node in valkeys] if lock_type == "RedLock" else valkeys[0].url
     option = "" if lock_type == "FencedLock" else "fence=True, node_timeout=1"
     program = (
         f"import redbolt\nwith redbolt.{lock_type}({servers!r}, 'lock', {option}) as lock: print(lock.fence)"
     )
-    seen = []
+    fences = []
     for _ in range(2):
-        seen += [int(old_release.run("-c", program)), next_fence()]
-    assert seen == sorted(set(seen))
+        fences += [int(old_release.run("-c", program)), next_fence()]
+    assert fences == sorted(set(fences))

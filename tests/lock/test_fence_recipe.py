@@ -13,14 +13,14 @@ def run(statements, names):
     exec(compile(ast.Module(statements, []), "recipe", "exec"), names)
 
 
-def test_each_order_of_two_holders(valkey):
+def test_fencing_recipe_loses_no_update_in_any_interleaving_of_two_holders(valkey):
     [code] = [block.code for block in blocks("docs/transactions.md") if "fence=True" in block.code]
     *set_up, sale, _close = ast.parse(code).body
     holders = []
     for _ in range(2):
         with redbolt.Lock(valkey.url, "lock", fence=True) as lock:
             holders.append(SimpleNamespace(fence=lock.fence))
-    steps = []  # each begins with an SQL statement
+    steps = []  # each step begins with an SQL statement
     for statement in sale.body:
         if "db.execute" in ast.unparse(statement):
             steps.append([])

@@ -32,7 +32,7 @@ from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, tokens
 from tests.support.waiting import NAME, Deployment
 
 
-def handed(actors: Actors, lock: AnyLock) -> Lease:
+def acquire_and_hand_over(actors: Actors, lock: AnyLock) -> Lease:
     """Acquire the lock, hand over its lease, and return the lease."""
     lock.acquire()
     lease = lease_of(lock)
@@ -49,35 +49,38 @@ def handed(actors: Actors, lock: AnyLock) -> Lease:
 
 @pytest.mark.parametrize("actors", ["tasks"], indirect=True)
 @pytest.mark.parametrize("timeout", [None, 30], ids=["renewed", "fixed"])
-def test_a_lease_goes_from_a_task_to_a_thread_and_back(
+def test_lease_can_be_handed_over_between_a_task_and_a_thread(
     deployment: Deployment, actors, clock, timeout
 ) -> None:
-    of_task, of_thread = deployment.lock(timeout=timeout), deployment.lock(timeout=timeout, classes=redbolt)
-    lease = handed(actors, of_task)
-    of_thread.adopt(lease)
-    assert of_thread.held
-    assert of_thread.owned()
-    assert of_thread.reacquire()
+    async_lock, sync_lock = (
+        deployment.lock(timeout=timeout),
+        deployment.lock(timeout=timeout, classes=redbolt),
+    )
+    lease = acquire_and_hand_over(actors, async_lock)
+    sync_lock.adopt(lease)
+    assert sync_lock.held
+    assert sync_lock.owned()
+    assert sync_lock.reacquire()
     assert lease.hand_over() is lease
     assert set(tokens_on(deployment.servers)) == {lease.token}
-    of_task.adopt(lease)
+    async_lock.adopt(lease)
     if timeout is None:
         clock(10.1)
         once_more(lease, 1)
-    of_task.release()
+    async_lock.release()
     nothing_left(deployment.servers)
-    of_thread.acquire()
-    of_task.adopt(lease_of(of_thread).hand_over())
-    assert of_task.held
-    of_task.release()
+    sync_lock.acquire()
+    async_lock.adopt(lease_of(sync_lock).hand_over())
+    assert async_lock.held
+    async_lock.release()
     nothing_left(deployment.servers)
 
 
-def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant_deployment: Deployment, actors) -> None:
+def test_adopter_inherits_the_hold_count(reentrant_deployment: Deployment, actors) -> None:
     def work() -> Lease:
         first = renewed(reentrant_deployment)
         first.acquire()
-        return handed(actors, first)
+        return acquire_and_hand_over(actors, first)
 
     lease = InBackground(work).result()
     lock = renewed(reentrant_deployment)
@@ -90,32 +93,34 @@ def test_the_adopter_holds_a_reentrant_lock_as_often(reentrant_deployment: Deplo
 
 
 @pytest.mark.slow
-def test_of_two_that_adopt_one_wins(deployment: Deployment, actors) -> None:
+def test_only_one_of_two_concurrent_adopters_gets_the_lease(deployment: Deployment, actors) -> None:
     for _ in range(20):
-        lease = handed(actors, renewed(deployment))
-        both = threading.Barrier(2)
+        lease = acquire_and_hand_over(actors, renewed(deployment))
+        barrier = threading.Barrier(2)
 
-        def work(lease: Lease = lease, both: threading.Barrier = both) -> bool:
+        def work(lease: Lease = lease, barrier: threading.Barrier = barrier) -> bool:
             lock = renewed(deployment)
-            both.wait()
+            barrier.wait()
             try:
                 lock.adopt(lease)
             except LockError as error:
                 assert "was not handed over" in str(error) or "has adopted this lease" in str(error)  # noqa: PT017
                 return False
-            both.wait()
+            barrier.wait()
             lock.release()
             return True
 
         threads = [InBackground(work), InBackground(work)]
-        eventually(lambda both=both: both.n_waiting == 1 or both.broken)  # type: ignore[misc]
-        both.wait()
+        eventually(lambda barrier=barrier: barrier.n_waiting == 1 or barrier.broken)  # type: ignore[misc]
+        barrier.wait()
         assert sorted(thread.result() for thread in threads) == [False, True]
         nothing_left(deployment.servers)
 
 
 @each_way
-def test_what_cannot_be_adopted(deployment: Deployment, actors, clock) -> None:
+def test_adopt_rejects_a_lease_that_is_not_offered_foreign_or_lost(
+    deployment: Deployment, actors, clock
+) -> None:
     lock = renewed(deployment)
     lock.acquire()
     with pytest.raises(LockError, match="was not handed over"):
@@ -123,7 +128,7 @@ def test_what_cannot_be_adopted(deployment: Deployment, actors, clock) -> None:
     with pytest.raises(LockNotOwned, match="cannot hand over"):
         InBackground(partial(actors.do, lease_of(lock).hand_over)).result()
     lock.release()
-    lease = handed(actors, lock)
+    lease = acquire_and_hand_over(actors, lock)
     with pytest.raises(ValueError, match="does not belong to lock"):
         renewed(deployment, name="another").adopt(lease)
     other: AnyLock = redbolt.Lock(deployment.urls[0], NAME, engine=deployment.engine_kind)
@@ -147,9 +152,9 @@ def test_what_cannot_be_adopted(deployment: Deployment, actors, clock) -> None:
 
 
 @each_way
-def test_who_holds_it_already_adopts_nothing(deployment: Deployment, actors, clock) -> None:
+def test_adopt_raises_if_the_caller_already_holds_the_lock(deployment: Deployment, actors, clock) -> None:
     first, second = renewed(deployment), renewed(deployment)
-    lease = handed(actors, first)
+    lease = acquire_and_hand_over(actors, first)
     clock(25)
     eventually(lambda: count(lease) == 1)
     ask_all(deployment.servers, "DEL", NAME)
@@ -159,26 +164,28 @@ def test_who_holds_it_already_adopts_nothing(deployment: Deployment, actors, clo
     second.release()
 
 
-def test_a_floating_lease_ends_with_the_last_reference(
-    deployment: Deployment, actors, witness: Callable[[], Witness], clock
+def test_unadopted_lease_is_not_renewed_after_garbage_collection(
+    deployment: Deployment, actors, control_lock: Callable[[], Witness], clock
 ) -> None:
-    lease: Lease | None = handed(actors, renewed(deployment))
+    lease: Lease | None = acquire_and_hand_over(actors, renewed(deployment))
     age(deployment)
     del lease
     gc.collect()
-    second = witness()
+    second = control_lock()
     clock(10.6)
     second.sees_a_renewal()
     assert max(lives(deployment)) <= 12_000
 
 
 @each_way
-def test_an_adopted_lease_ends_with_its_adopter(deployment: Deployment, actors, witness, clock) -> None:
+def test_adopted_lease_is_not_renewed_after_its_adopter_exits(
+    deployment: Deployment, actors, control_lock, clock
+) -> None:
     lock = renewed(deployment)
-    lease = handed(actors, lock)
+    lease = acquire_and_hand_over(actors, lock)
     InBackground(lambda: lock.adopt(lease)).result()
     age(deployment)
-    second = witness()
+    second = control_lock()
     for _ in range(2):
         clock(10.6)
         second.sees_a_renewal()
@@ -186,13 +193,13 @@ def test_an_adopted_lease_ends_with_its_adopter(deployment: Deployment, actors, 
     assert max(lives(deployment)) <= 12_000
 
 
-@pytest.mark.parametrize("watched", [True, False])
-def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(
-    deployment: Deployment, actors, clock, watched: bool
+@pytest.mark.parametrize("has_on_lost", [True, False])
+def test_fixed_lease_is_renewed_after_adoption_by_a_renewing_lock(
+    deployment: Deployment, actors, clock, has_on_lost: bool
 ) -> None:
-    """The remaining validity decides when it is renewed, not the lease length of the new lock."""
-    options: dict[str, Any] = {"on_lost": print} if watched else {}
-    lease = handed(actors, deployment.lock(timeout=12, node_timeout=LIMIT, **options))
+    """The remaining validity decides when the lease is renewed, not the lease length of the new lock."""
+    options: dict[str, Any] = {"on_lost": print} if has_on_lost else {}
+    lease = acquire_and_hand_over(actors, deployment.lock(timeout=12, node_timeout=LIMIT, **options))
     age(deployment, ttl_ms=11_000)
     lock = renewed(deployment)
     lock.adopt(lease)
@@ -206,8 +213,8 @@ def test_a_fixed_lease_is_renewed_by_a_lock_that_renews(
     nothing_left(deployment.servers)
 
 
-def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, actors, clock) -> None:
-    lease = handed(actors, renewed(deployment))
+def test_adopted_lease_uses_the_adopters_max_hold(deployment: Deployment, actors, clock) -> None:
+    lease = acquire_and_hand_over(actors, renewed(deployment))
     lock = renewed(deployment, 5, max_hold=10)
     lock.adopt(lease)
     assert 9 < lock.left() <= 10
@@ -219,20 +226,20 @@ def test_the_max_hold_of_the_adopter_counts(deployment: Deployment, actors, cloc
     nothing_left(deployment.servers)
 
 
-def test_a_lease_is_adopted_after_others_have_replaced_it(deployment: Deployment, actors) -> None:
-    """Its new holder does not hand it off to a waiter while the lock has another holder."""
-    lease = handed(actors, renewed(deployment))
+def test_adopted_stale_lease_is_not_handed_off_to_a_waiter(deployment: Deployment, actors) -> None:
+    """The key was deleted before the adoption, and another caller now holds the lock."""
+    lease = acquire_and_hand_over(actors, renewed(deployment))
     ask_all(deployment.servers, "DEL", NAME)
-    holder, lock, line = (
+    holder, lock, waiters = (
         Holder(renewed(deployment)),
         renewed(deployment),
         Waiters(lambda: renewed(deployment)),
     )
     lock.adopt(lease)
-    line.join(0)
+    waiters.join(0)
     with pytest.raises(LockLost):
         lock.release()
-    assert line.served == []
+    assert waiters.served == []
     holder.let_go().result()
-    assert line.end() == [True]
+    assert waiters.end() == [True]
     nothing_left(deployment.servers)

@@ -1,4 +1,4 @@
-"""A renewal lasts as long as its holder: signals, dropped locks, and generators that nobody runs."""
+"""A renewal lasts only as long as its holder. Covers signals, dropped locks and abandoned generators."""
 
 import asyncio
 import gc
@@ -29,7 +29,7 @@ def test_signals_at_random_moments_leave_no_lease_renewed(valkey, engine_kind):
         assert finish(process, 120).strip() == "[]"
 
 
-def test_a_bound_exit_that_no_statement_has_releases_nothing(valkey):
+def test_dropping_a_bound_exit_outside_a_with_statement_releases_nothing(valkey):
     def enter(manager):
         protocol = manager.__exit__, manager.__enter__
         protocol[1]()
@@ -47,7 +47,7 @@ def test_a_bound_exit_that_no_statement_has_releases_nothing(valkey):
 
 
 @pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.ReentrantLock, CompatLock])
-def test_a_handler_releases_during_an_extension(valkey, kind):
+def test_signal_handler_can_release_during_an_extension(valkey, kind):
     outcomes = []
 
     def handler(number, frame):
@@ -84,7 +84,7 @@ def in_thread(function):
 
 
 @pytest.mark.parametrize("in_cycle", [False, True])
-def test_a_dropped_lock_is_named_with_the_place_of_its_acquire(valkey, caplog, in_cycle):
+def test_warning_for_a_dropped_lock_names_the_acquire_call_site(valkey, caplog, in_cycle):
     lock = redbolt.Lock(valkey.url, "scheduler")
     lock.itself = lock if in_cycle else None
     line = lock.acquire() and sys._getframe().f_lineno
@@ -118,18 +118,18 @@ def test_a_task_that_ends_with_a_lock_is_reported(valkey, caplog):
 
 def test_no_warning_follows_a_release_a_fixed_lease_or_a_hand_over(valkey, caplog):
     redbolt.Lock(valkey.url, "fixed", 50).acquire()
-    lock, heir, offers = redbolt.Lock(valkey.url, "name"), redbolt.Lock(valkey.url, "name"), []
+    lock, adopter, offers = redbolt.Lock(valkey.url, "name"), redbolt.Lock(valkey.url, "name"), []
     lock.acquire()
     lock.release()
     in_thread(lambda: lock.acquire() and offers.append(lock.lease.hand_over()))
-    heir.adopt(offers.pop())
-    heir.release()
-    lock = heir = None
+    adopter.adopt(offers.pop())
+    adopter.release()
+    lock = adopter = None
     gc.collect()
     assert caplog.messages == []
 
 
-def test_reentrant_locks_that_expire_are_forgotten(valkey):
+def test_expired_reentrant_leases_do_not_accumulate_in_the_thread(valkey):
     with redbolt.ReentrantLock(valkey.url, "held") as held:
         for number in range(200):
             lock = redbolt.ReentrantLock(valkey.url, f"message:{number}", timeout=50)
@@ -142,26 +142,28 @@ def test_reentrant_locks_that_expire_are_forgotten(valkey):
 class TestGenerators:
     @pytest.fixture
     def lock(self, valkey, monkeypatch):
-        """A lock whose lease seems short to the thread that looks at generators."""
+        """Return a lock whose lease appears short to the thread that detects idle generators."""
         monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.005)
         for kind in redbolt.Lock, redbolt.asyncio.Lock:
             monkeypatch.setattr(kind, "_renewed_lease_ns", lambda lock: 30_000_000)
         return redbolt.Lock(valkey.url, "chat")
 
-    def test_a_stream_that_nobody_reads_is_reported_and_keeps_its_lock(self, lock, valkey, caplog):
-        def words():
+    def test_abandoned_generator_is_reported_and_keeps_its_lock(self, lock, valkey, caplog):
+        def locked_stream():
             with lock:
                 yield from "abc"
 
-        stream = words()
+        stream = locked_stream()
         next(stream)
         eventually(lambda: not idle_blocks._blocks)
         [message] = caplog.messages
-        assert f"test_holder_lifetime.py:{words.__code__.co_firstlineno + 1}, whose generator" in message
+        assert (
+            f"test_holder_lifetime.py:{locked_stream.__code__.co_firstlineno + 1}, whose generator" in message
+        )
         assert list(stream) == ["b", "c"]
         assert not raw(valkey, "EXISTS", "chat")
 
-    def test_a_dependency_and_a_context_manager_are_not(self, lock, caplog):
+    def test_single_yield_dependency_and_context_manager_are_not_reported_as_idle(self, lock, caplog):
         def dependency():
             with lock:
                 yield
@@ -178,22 +180,20 @@ class TestGenerators:
             assert not idle_blocks._blocks
         assert caplog.messages == []
 
-    def test_an_asynchronous_stream_is_reported_only_while_it_waits_for_its_reader(
-        self, lock, valkey, caplog
-    ):
-        async def words(source):
+    def test_async_generator_is_reported_only_while_waiting_for_its_consumer(self, lock, valkey, caplog):
+        async def locked_stream(source):
             async with redbolt.asyncio.Lock(valkey.url, "chat"):
                 while True:
                     yield await source.get()
 
         async def main():
             source = asyncio.Queue()
-            stream = words(source)
+            stream = locked_stream(source)
             first = asyncio.ensure_future(anext(stream))
             await asyncio.to_thread(eventually, lambda: idle_blocks._blocks)
-            [seen] = idle_blocks._blocks.values()
-            until_ns = seen.last_progress_ns + 3 * seen.lease_ns
-            await asyncio.to_thread(eventually, lambda: seen.last_progress_ns > until_ns)
+            [tracked_block] = idle_blocks._blocks.values()
+            until_ns = tracked_block.last_progress_ns + 3 * tracked_block.lease_ns
+            await asyncio.to_thread(eventually, lambda: tracked_block.last_progress_ns > until_ns)
             assert caplog.messages == []
 
             source.put_nowait("word")
@@ -205,7 +205,7 @@ class TestGenerators:
 
 
 @pytest.mark.slow
-def test_a_blocking_call_passes_a_task_of_its_own_loop(valkey):
+def test_sync_acquire_overtakes_a_waiting_task_of_the_same_loop(valkey):
     async def wait():
         async with redbolt.asyncio.Lock(valkey.url, "name"):
             pass

@@ -6,18 +6,20 @@ import pytest
 
 from redbolt._base.background import BackgroundThread, ForegroundThread
 
-STARTER = "_start_joinable_thread" if hasattr(threading, "_start_joinable_thread") else "_start_new_thread"
+START_FUNCTION_NAME = (
+    "_start_joinable_thread" if hasattr(threading, "_start_joinable_thread") else "_start_new_thread"
+)
 
 
-class Limit(Exception):
+class SoftTimeLimit(Exception):
     pass
 
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("kind", [BackgroundThread, ForegroundThread])
 @pytest.mark.parametrize("first", ["the caller", "the new thread"])
-def test_the_caller_gets_the_exception_and_nothing_else_is_raised(kind, first, monkeypatch):
-    start = getattr(threading, STARTER)
+def test_interrupt_during_thread_start_raises_only_in_the_caller(kind, first, monkeypatch):
+    start = getattr(threading, START_FUNCTION_NAME)
     may_begin, has_ended = threading.Event(), threading.Event()
     errors = []
 
@@ -34,10 +36,10 @@ def test_the_caller_gets_the_exception_and_nothing_else_is_raised(kind, first, m
         if first == "the new thread":
             may_begin.set()
             assert has_ended.wait(30)
-        raise Limit
+        raise SoftTimeLimit
 
-    with monkeypatch.context() as patch, pytest.raises(Limit):
-        patch.setattr(threading, STARTER, interrupted_start)
+    with monkeypatch.context() as patch, pytest.raises(SoftTimeLimit):
+        patch.setattr(threading, START_FUNCTION_NAME, interrupted_start)
         kind(lambda: None, "redbolt-test").start()
     may_begin.set()
 

@@ -34,15 +34,15 @@ from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 
 
-def outcome(scenario: str, **arguments: Any) -> dict[str, Any]:
+def run_scenario(scenario: str, **arguments: Any) -> dict[str, Any]:
     """Run a scenario in a separate process, and return its result."""
     with program("interrupts", scenario, **arguments) as process:
         result: dict[str, Any] = json.loads(finish(process))
         return result
 
 
-def wrong_claims(result: dict[str, Any]) -> list[str]:
-    """What a scenario found wrong, except tokens that were not deleted in time, which a stall can cause."""
+def safety_violations(result: dict[str, Any]) -> list[str]:
+    """Return a scenario's findings, except tokens that were deleted late, which a stall can cause."""
     return [finding for finding in result["wrong"] if not finding.endswith("a token is left")]
 
 
@@ -59,7 +59,9 @@ SCENARIOS = {
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalNodes, scenario: str) -> None:
+def test_signal_at_a_random_moment_ends_acquire_promptly_and_leaves_no_token(
+    engine_kind: str, valkeys: LocalNodes, scenario: str
+) -> None:
     count, times, span, contended, delay = SCENARIOS[scenario]
     nodes = list(valkeys)[:count]
     with ExitStack() as stack:
@@ -69,7 +71,7 @@ def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalN
                 proxy = stack.enter_context(FaultProxy(node))
                 proxy.delay(up=delay / 2, down=delay / 2)
                 urls[i] = proxy.url
-        result = outcome(
+        result = run_scenario(
             "interrupt_acquires",
             urls=urls,
             engine_kind=engine_kind,
@@ -77,7 +79,7 @@ def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalN
             span=span,
             contended=contended,
         )
-    assert wrong_claims(result) == []
+    assert safety_violations(result) == []
     left = [raw(node, "GET", key) for node in nodes for key in raw(node, "KEYS", "*")]
     assert set(left) <= ({b"somebody else's"} if contended else set())
     with check_of_time():
@@ -89,12 +91,12 @@ def test_an_interrupt_at_any_moment_of_acquire(engine_kind: str, valkeys: LocalN
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize(("count", "span"), [(1, 0.0003), (5, 0.0006)])
-def test_an_interrupt_at_any_moment_of_release(
+def test_signal_at_a_random_moment_of_release_leaves_a_consistent_state(
     engine_kind: str, valkeys: LocalNodes, count: int, span: float
 ) -> None:
     urls = [node.url for node in valkeys][:count]
-    result = outcome("interrupt_releases", urls=urls, engine_kind=engine_kind, times=150, span=span)
-    assert wrong_claims(result) == []
+    result = run_scenario("interrupt_releases", urls=urls, engine_kind=engine_kind, times=150, span=span)
+    assert safety_violations(result) == []
     with check_of_time():
         assert result["wrong"] == []
         assert result["worst"] < 0.1 * SLACK
@@ -105,7 +107,7 @@ def test_an_interrupt_at_any_moment_of_release(
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("how", ["taken", "silent"])
-def test_a_handler_that_raises_ends_the_wait(
+def test_raising_signal_handler_ends_a_waiting_acquire(
     engine_kind: str, valkeys: LocalNodes, count: int, how: str
 ) -> None:
     nodes = list(valkeys)[:count]
@@ -139,8 +141,10 @@ def test_a_handler_that_raises_ends_the_wait(
 @pytest.mark.slow
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
-def test_a_handler_that_returns_changes_nothing(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
-    result = outcome(
+def test_returning_signal_handler_does_not_affect_the_blocking_timeout(
+    engine_kind: str, valkeys: LocalNodes, count: int
+) -> None:
+    result = run_scenario(
         "handlers_that_return", urls=[node.url for node in valkeys][:count], engine_kind=engine_kind
     )
     assert result["granted"] is False
@@ -153,7 +157,7 @@ def test_a_handler_that_returns_changes_nothing(engine_kind: str, valkeys: Local
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 5])
 def test_a_signal_handler_can_acquire_another_lock(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
-    result = outcome(
+    result = run_scenario(
         "handlers_that_lock", urls=[node.url for node in valkeys][:count], engine_kind=engine_kind
     )
     assert result["problems"] == []
@@ -167,7 +171,7 @@ PACKAGE = os.path.dirname(redbolt.__file__)
 
 
 @functools.cache
-def places(code: CodeType) -> frozenset[int]:
+def signal_check_offsets(code: CodeType) -> frozenset[int]:
     """Where the interpreter handles signals: after a call, at the start of a function, at a loop's end."""
     found, handled = set(), False
     for instruction in dis.get_instructions(code):
@@ -178,12 +182,12 @@ def places(code: CodeType) -> frozenset[int]:
             found.add(instruction.offset)
         if name == "JUMP_BACKWARD":  # the next instruction is the loop's first, not the one that follows it
             found.add(instruction.argval)
-        # Not in a generator that waits for another one: the exception would not reach that.
+        # Skip a generator that delegates to another one: the exception would not reach the inner one.
         handled = name.startswith("CALL") or (name == "RESUME" and argument & 3 < 2)
     return frozenset(found)
 
 
-def finalizing(frame: FrameType | None) -> bool:
+def is_in_finalizer(frame: FrameType | None) -> bool:
     """Whether the frame runs inside a finalizer: Python ignores exceptions from there."""
     while frame is not None and frame.f_code.co_name != "__del__":
         frame = frame.f_back
@@ -195,72 +199,74 @@ Instruction = tuple[CodeType, int, int]
 
 
 class Interrupt:
-    """Raises KeyboardInterrupt at one place in the library's code, and records all places reached."""
+    """Raises KeyboardInterrupt at one instruction of the library, and records all interrupt points."""
 
     def __init__(self, at: Instruction | None = None) -> None:
         self._at = at
         self.seen: list[Instruction] = []
-        self._times: Counter[tuple[CodeType, int]] = Counter()
+        self._visit_counts: Counter[tuple[CodeType, int]] = Counter()
 
     def __enter__(self) -> Interrupt:
-        self._before = sys.gettrace()
+        self._previous_trace = sys.gettrace()
         sys.settrace(self._enter)
         return self
 
     def __exit__(self, *_: object) -> None:
-        sys.settrace(self._before)
+        sys.settrace(self._previous_trace)
 
     def _enter(self, frame: FrameType, event: str, argument: object) -> Any:
         if not frame.f_code.co_filename.startswith(PACKAGE):
             return None
-        frame.f_trace = self._step  # first: without it, Python 3.13+ does not begin to trace the opcodes
+        frame.f_trace = self._step  # set first, or Python 3.13+ does not trace the opcodes
         frame.f_trace_opcodes = True
         return self._step
 
     def _step(self, frame: FrameType, event: str, argument: object) -> Any:
         code, offset = frame.f_code, frame.f_lasti
-        if event == "opcode" and offset in places(code):
-            place = code, offset, self._times[code, offset]
-            self._times[code, offset] += 1
-            self.seen.append(place)
-            if place == self._at and not finalizing(frame):
+        if event == "opcode" and offset in signal_check_offsets(code):
+            point = code, offset, self._visit_counts[code, offset]
+            self._visit_counts[code, offset] += 1
+            self.seen.append(point)
+            if point == self._at and not is_in_finalizer(frame):
                 raise KeyboardInterrupt
         return self._step
 
 
-def interrupted(at: Instruction, verb: Callable[[], object]) -> bool:
-    """Interrupt the call at this place. Returns False if the call ended without an interrupt."""
+def run_with_interrupt(at: Instruction, operation: Callable[[], object]) -> bool:
+    """Interrupt the call at this instruction. Return False if the call ended without an interrupt."""
     try:
         with Interrupt(at):
-            verb()
+            operation()
     except KeyboardInterrupt:
         return True
     return False
 
 
-def some(
-    prepare: Callable[[], redbolt.Lock], verb: Callable[[redbolt.Lock], object], most: int = 150
+def interrupt_points(
+    prepare: Callable[[], redbolt.Lock],
+    operation: Callable[[redbolt.Lock], object],
+    max_engine_points: int = 150,
 ) -> list[Instruction]:
-    """All places that the call reaches, but at most ``most`` of those inside the pure engine."""
+    """Return the points at which the call can be interrupted, sampling those inside the pure engine."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         lock = prepare()
-        with Interrupt() as nowhere:
-            verb(lock)
+        with Interrupt() as dry_run:
+            operation(lock)
         if lock.lease is not None:
             lock.release()
-    inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
-    assert len(outside) > 1  # the native steps have no such places
-    return outside + random.sample(inside, min(most, len(inside)))
+    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
+    assert len(outside) > 1  # the native steps have no interrupt points
+    return outside + random.sample(inside, min(max_engine_points, len(inside)))
 
 
-def no_token_is_left(urls: list[str]) -> None:
+def expect_no_tokens(urls: list[str]) -> None:
     eventually(lambda: [raw(url, "KEYS", "*") for url in urls] == [[]] * len(urls), 3, "no token is left")
 
 
 @pytest.fixture(params=["plain", "observed"])
-def most(request: pytest.FixtureRequest) -> Iterator[int]:
-    """How many places inside the pure engine are tested: fewer with an observer, who does not change them."""
+def max_engine_points(request: pytest.FixtureRequest) -> Iterator[int]:
+    """The sample size inside the pure engine. It is smaller with an observer, which adds no points there."""
     if request.param == "plain":
         yield 150
         return
@@ -271,96 +277,107 @@ def most(request: pytest.FixtureRequest) -> Iterator[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["acquire", "__enter__"])
-def test_an_interrupt_at_each_place_of_acquire(
-    engine_kind: str, urls: list[str], most: int, method: str
+def test_acquire_interrupted_at_any_instruction_leaves_no_token(
+    engine_kind: str, urls: list[str], max_engine_points: int, method: str
 ) -> None:
-    verb = getattr(redbolt.Lock, method)
-    for number, at in enumerate(some(lambda: lock_on(urls, engine_kind, "first"), verb, most)):
+    operation = getattr(redbolt.Lock, method)
+    for number, at in enumerate(
+        interrupt_points(lambda: lock_on(urls, engine_kind, "first"), operation, max_engine_points)
+    ):
         lock = lock_on(urls, engine_kind, f"name {number}")
-        if interrupted(at, lambda lock=lock: verb(lock)):  # type: ignore[misc]
+        if run_with_interrupt(at, lambda lock=lock: operation(lock)):  # type: ignore[misc]
             assert lock.lease is None, at
         else:
             lock.release()
-    no_token_is_left(urls)
+    expect_no_tokens(urls)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lock_type", [redbolt.Lock, redbolt.ReentrantLock])  # by one command, and one by one
-def test_an_interrupt_at_each_place_of_a_multi_lock(
-    engine_kind: str, valkey: LocalNode, lock_type: type[Any], most: int
+@pytest.mark.parametrize("lock_type", [redbolt.Lock, redbolt.ReentrantLock])  # batched, and sequential
+def test_multi_lock_acquire_interrupted_at_any_instruction_leaves_no_token(
+    engine_kind: str, valkey: LocalNode, lock_type: type[Any], max_engine_points: int
 ) -> None:
-    def made(name: str) -> Any:
+    def make_multi_lock(name: str) -> Any:
         return redbolt.MultiLock(lock_type(valkey.url, f"{name} {at}", 30, engine=engine_kind) for at in "ab")
 
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
-        lock = made("first")
-        with Interrupt() as nowhere:
+        lock = make_multi_lock("first")
+        with Interrupt() as dry_run:
             lock.acquire()
         lock.release()
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
+    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
     for number, at in enumerate(outside):
-        lock = made(f"name {number}")
-        if interrupted(at, lock.acquire):
+        lock = make_multi_lock(f"name {number}")
+        if run_with_interrupt(at, lock.acquire):
             assert [one.lease for one in lock.locks] == [None, None], at
         else:
             lock.release()
-    no_token_is_left([valkey.url])
+    expect_no_tokens([valkey.url])
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_a_waiting_acquire(
-    engine_kind: str, urls: list[str], most: int
+def test_waiting_acquire_interrupted_at_any_instruction_leaves_no_token(
+    engine_kind: str, urls: list[str], max_engine_points: int
 ) -> None:
-    def waiting(name: str) -> redbolt.Lock:
+    def contended_lock(name: str) -> redbolt.Lock:
         for url in urls:
             raw(url, "SET", name, "somebody else's", "PX", 3)
         return lock_on(urls, engine_kind, name, sleep=0.002)
 
-    for number, at in enumerate(some(lambda: waiting("first"), redbolt.Lock.acquire, most // 2)):
-        lock = waiting(f"name {number}")
-        if interrupted(at, lock.acquire):
+    for number, at in enumerate(
+        interrupt_points(lambda: contended_lock("first"), redbolt.Lock.acquire, max_engine_points // 2)
+    ):
+        lock = contended_lock(f"name {number}")
+        if run_with_interrupt(at, lock.acquire):
             assert lock.lease is None, at
         else:
             lock.release()
-    no_token_is_left(urls)
-    assert InBackground(lambda: waiting("another thread").acquire()).result()  # other threads can acquire it
+    expect_no_tokens(urls)
+    # Other threads can acquire it.
+    assert InBackground(lambda: contended_lock("another thread").acquire()).result()
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_release(engine_kind: str, urls: list[str], most: int) -> None:
-    def taken(name: str) -> redbolt.Lock:
+def test_release_interrupted_at_any_instruction_can_be_retried(
+    engine_kind: str, urls: list[str], max_engine_points: int
+) -> None:
+    def held_lock(name: str) -> redbolt.Lock:
         lock = lock_on(urls, engine_kind, name)
         lock.acquire()
         return lock
 
-    for number, at in enumerate(some(lambda: taken("first"), redbolt.Lock.release, most)):
-        lock = taken(f"name {number}")
-        if interrupted(at, lock.release):
+    for number, at in enumerate(
+        interrupt_points(lambda: held_lock("first"), redbolt.Lock.release, max_engine_points)
+    ):
+        lock = held_lock(f"name {number}")
+        if run_with_interrupt(at, lock.release):
             assert not lock.held or lock.owned(), at
             try:
-                lock.release()  # the release can be repeated
+                lock.release()  # the release can be retried
             except LockNotOwned:
                 assert lock.lease is None
         assert not lock.held
-    no_token_is_left(urls)
+    expect_no_tokens(urls)
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_extend(engine_kind: str, urls: list[str]) -> None:
+def test_extend_interrupted_at_any_instruction_never_overstates_validity(
+    engine_kind: str, urls: list[str]
+) -> None:
     """The extend may have run or not. The lock never reports more time than a majority of servers has."""
 
-    def taken(name: str) -> redbolt.Lock:
+    def held_lock(name: str) -> redbolt.Lock:
         lock = lock_on(urls, engine_kind, name, timeout=300, node_timeout=1 * SLACK)
         lock.acquire()
         return lock
 
-    lock = taken("name")  # its lease must outlast all the interrupts that come before an extend is sent
-    for at in some(lambda: taken("first"), lambda lock: lock.extend(300, replace_ttl=True)):
+    lock = held_lock("name")  # its lease must outlast all the interrupts that come before an extend is sent
+    for at in interrupt_points(lambda: held_lock("first"), lambda lock: lock.extend(300, replace_ttl=True)):
         settled(lock._lock_engine, lock.lease.value)  # an extend fails behind an unanswered write
-        interrupted(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
+        run_with_interrupt(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
         assert lock.held
         assert lock.owned()
         ttls = sorted(raw(url, "PTTL", "name") for url in urls)
         assert ttls[len(urls) // 2] >= lock.left() * 1000
     lock.release()
-    no_token_is_left(urls)
+    expect_no_tokens(urls)

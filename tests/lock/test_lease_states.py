@@ -14,7 +14,7 @@ def lock(engine_kind, valkey):
     return redbolt.Lock(valkey.url, "name", 30, engine=engine_kind)
 
 
-def test_from_the_acquire_to_the_release(lock):
+def test_lease_state_follows_acquire_hand_over_adopt_and_release(lock):
     lock.acquire()
     lease = lock.lease
     assert lease.state is State.HELD
@@ -33,7 +33,7 @@ def test_an_expired_lease_is_lost(lock, clock):
 
 
 @pytest.mark.slow
-def test_an_unconfirmed_release(lock, valkey):
+def test_unconfirmed_release_leaves_the_lease_in_state_releasing(lock, valkey):
     lock.acquire()
     lease = lock.lease
     valkey.kill()
@@ -42,7 +42,7 @@ def test_an_unconfirmed_release(lock, valkey):
     assert lease.state is State.RELEASING
 
 
-def test_a_release_to_a_waiter(lock):
+def test_release_to_a_waiter_leaves_the_lease_in_state_handed_off(lock):
     with ThreadPoolExecutor(1) as waiter, lock:
         lease = lock.lease
         waiter.submit(lambda: lock.acquire() and lock.release())
@@ -50,7 +50,7 @@ def test_a_release_to_a_waiter(lock):
     assert lease.state is State.HANDED_OFF
 
 
-def test_the_earlier_names_of_attributes(lock):
+def test_legacy_lease_attribute_names_still_work(lock):
     with lock:
         lease = lock.lease
         lease.surely_ns = 10**10

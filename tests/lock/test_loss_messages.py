@@ -12,14 +12,16 @@ from tests.support.clients import PATIENT, eventually, raw
 OVERRUN = r"held for [\d.]+ s, with a timeout of 40 s: pass renew=True"
 
 
-def losses(caplog):
+def logged_losses(caplog):
     return [record.getMessage() for record in caplog.records if record.name == "redbolt.lost"]
 
 
 @each_way
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
 @pytest.mark.parametrize("call", ["release", "reacquire"])
-def test_a_holder_that_outlasts_its_timeout_is_told_so(actors, valkey, clock, caplog, lock_type, call):
+def test_loss_message_says_that_the_holder_exceeded_its_timeout(
+    actors, valkey, clock, caplog, lock_type, call
+):
     actors.server = valkey
     lock = actors.lock(lock_type, 40, **({"permits": 1} if lock_type == "Semaphore" else {}))
     assert actors.do(lock.acquire)
@@ -31,19 +33,21 @@ def test_a_holder_that_outlasts_its_timeout_is_told_so(actors, valkey, clock, ca
     if call != "release":
         with pytest.raises(LockLost):
             actors.do(lock.release)
-    assert losses(caplog) == [f"LockLost: {caught.value}"]
+    assert logged_losses(caplog) == [f"LockLost: {caught.value}"]
 
 
-@pytest.mark.parametrize("way", ["block", "transaction", "multi"])
+@pytest.mark.parametrize("style", ["block", "transaction", "multi"])
 @pytest.mark.parametrize(("seconds", "renew"), [(50, False), (0, False), (50, True)])
-def test_only_a_fixed_lease_that_is_over_is_blamed(valkey, engine_kind, clock, caplog, way, seconds, renew):
+def test_loss_message_blames_the_timeout_only_for_an_expired_fixed_lease(
+    valkey, engine_kind, clock, caplog, style, seconds, renew
+):
     options = {"renew": renew, "engine": engine_kind, "node_timeout": PATIENT}
     lock, other = (redbolt.Lock(valkey.url, name, 40, **options) for name in ("name", "other"))
     block = {"block": lock, "transaction": lock.transaction("data"), "multi": redbolt.MultiLock(lock, other)}
 
     def work():
-        with block[way] as data:
-            if way == "transaction":
+        with block[style] as data:
+            if style == "transaction":
                 data["data"] = 1
             raw(valkey, "DEL", "name")
             clock(seconds)
@@ -51,11 +55,11 @@ def test_only_a_fixed_lease_that_is_over_is_blamed(valkey, engine_kind, clock, c
     with pytest.raises(LockLost) as caught:
         work()
     assert bool(re.search(OVERRUN, str(caught.value))) == (seconds > 0 and not renew)
-    assert f"LockLost: {caught.value}" in losses(caplog)
+    assert f"LockLost: {caught.value}" in logged_losses(caplog)
 
 
-def test_a_loss_that_only_on_lost_hears_of_is_logged(valkey, caplog):
+def test_loss_reported_only_through_on_lost_is_also_logged(valkey, caplog):
     lock = redbolt.Lock(valkey.url, "name", 40, on_lost=lambda *_: None, node_timeout=PATIENT)
     assert lock.acquire()
     lock.lease.shorten(1)
-    eventually(lambda: losses(caplog) == ["LockLost: lock 'name' was lost: it ran out"])
+    eventually(lambda: logged_losses(caplog) == ["LockLost: lock 'name' was lost: it ran out"])

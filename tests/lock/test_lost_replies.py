@@ -1,4 +1,4 @@
-"""A reply is lost at each step of each method. A caller that repeats the call gets its effect once."""
+"""A reply is lost at each step of each method. A retried call takes effect only once."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
 NAME = "name"
-How = Literal["silence", "reset"]
+LossMode = Literal["silence", "reset"]
 
 
-class Wire:
+class ProxiedServers:
     """A lock on one server or five, each behind a proxy."""
 
     def __init__(self, nodes: LocalNodes, count: int, engine_kind: str, api: str) -> None:
@@ -37,12 +37,12 @@ class Wire:
         """The number of replies from the node that has sent the most."""
         return max(proxy.replies for proxy in self.proxies)
 
-    def lose(self, after: int, then: How) -> None:
+    def drop_reply(self, after: int, then: LossMode) -> None:
         """On all nodes, drop the reply that follows ``after`` other replies."""
         for proxy in self.proxies:
             proxy.drop_reply(then=then, after=after)
 
-    def heal(self) -> None:
+    def restore_network(self) -> None:
         for proxy in self.proxies:
             proxy.heal()
 
@@ -54,32 +54,34 @@ class Wire:
 
 
 @pytest.fixture(params=[1, 5], ids=["Lock", "RedLock"])
-def wire(request: pytest.FixtureRequest, engine_kind: str, api: str, nodes: LocalNodes) -> Iterator[Wire]:
-    made = Wire(nodes, request.param, engine_kind, api)
+def servers(
+    request: pytest.FixtureRequest, engine_kind: str, api: str, nodes: LocalNodes
+) -> Iterator[ProxiedServers]:
+    servers = ProxiedServers(nodes, request.param, engine_kind, api)
     try:
-        with made.lock(node_timeout=PATIENT):
+        with servers.lock(node_timeout=PATIENT):
             pass
-        yield made
+        yield servers
     finally:
-        made.close()
+        servers.close()
 
 
-def steps(wire: Wire, verb: Callable[[], object]) -> Iterator[tuple[int, How]]:
+def reply_losses(servers: ProxiedServers, operation: Callable[[], object]) -> Iterator[tuple[int, LossMode]]:
     """The index of each reply that the call normally waits for, and how that reply is lost."""
-    before = wire.replies()
-    verb()
-    eventually(lambda: wire.replies() > before)
-    for after in range(wire.replies() - before):
+    before = servers.replies()
+    operation()
+    eventually(lambda: servers.replies() > before)
+    for after in range(servers.replies() - before):
         yield after, "reset"
     yield 0, "silence"
 
 
-def until_it_works(verb: Callable[[], Any]) -> Any:
-    """Repeat the call after an error, as a caller would."""
+def retry_on_error(operation: Callable[[], Any]) -> Any:
+    """Retry the call after an error, as a caller would."""
     end = time.monotonic() + 10 * SLACK
     while True:
         try:
-            return verb()
+            return operation()
         except LockLost:
             raise
         except LockError:
@@ -88,79 +90,79 @@ def until_it_works(verb: Callable[[], Any]) -> Any:
 
 
 @pytest.mark.slow
-def test_acquire(wire: Wire) -> None:
-    lock, other = wire.lock(), wire.lock(blocking=False)
+def test_acquire_retried_after_a_lost_reply_leaves_only_the_new_token(servers: ProxiedServers) -> None:
+    lock, other = servers.lock(), servers.lock(blocking=False)
 
-    def once() -> None:
+    def acquire_and_release() -> None:
         lock.acquire()
         lock.release()
 
-    for after, then in steps(wire, once):
-        wire.lose(after, then)
-        assert until_it_works(lambda: lock.acquire(blocking_timeout=1))
-        wire.heal()
-        eventually(lambda: wire.tokens() == {lock.lease.token})
-        assert until_it_works(other.acquire) is False
-        until_it_works(lock.release)
-        eventually(lambda: wire.tokens() == set())
+    for after, then in reply_losses(servers, acquire_and_release):
+        servers.drop_reply(after, then)
+        assert retry_on_error(lambda: lock.acquire(blocking_timeout=1))
+        servers.restore_network()
+        eventually(lambda: servers.tokens() == {lock.lease.token})
+        assert retry_on_error(other.acquire) is False
+        retry_on_error(lock.release)
+        eventually(lambda: servers.tokens() == set())
 
 
 @pytest.mark.slow
-def test_extend(wire: Wire) -> None:
-    """A repeated extend adds the time only once, and no server has a longer TTL."""
-    lock = wire.lock()
+def test_extend_retried_after_a_lost_reply_adds_the_time_once(servers: ProxiedServers) -> None:
+    """Neither the lease nor the TTL on any server includes the extension twice."""
+    lock = servers.lock()
     lock.acquire()
-    for after, then in steps(wire, lambda: lock.extend(0.001)):
+    for after, then in reply_losses(servers, lambda: lock.extend(0.001)):
         lock.extend(20, replace_ttl=True)
-        wire.lose(after, then)
-        assert until_it_works(lambda: lock.extend(10))
-        wire.heal()
+        servers.drop_reply(after, then)
+        assert retry_on_error(lambda: lock.extend(10))
+        servers.restore_network()
         assert 25 < lock.left() < 30
-        assert all(raw(node, "PTTL", NAME) <= 30_000 for node in wire.nodes)
-    until_it_works(lock.release)
+        assert all(raw(node, "PTTL", NAME) <= 30_000 for node in servers.nodes)
+    retry_on_error(lock.release)
 
 
-def test_release(wire: Wire) -> None:
-    """A repeated release does not release the lock of the next holder."""
-    lock, other = wire.lock(), wire.lock()
+def test_release_retried_after_a_lost_reply_keeps_the_next_holders_lock(servers: ProxiedServers) -> None:
+    """Another client acquires the lock between the first release and its retry."""
+    lock, other = servers.lock(), servers.lock()
     lock.acquire()
-    for after, then in steps(wire, lock.release):
-        assert until_it_works(lock.acquire)
-        wire.lose(after, then)
+    for after, then in reply_losses(servers, lock.release):
+        assert retry_on_error(lock.acquire)
+        servers.drop_reply(after, then)
         first = True
         try:
             lock.release()
         except LockError:
             first = False
-        wire.heal()
-        eventually(lambda: wire.tokens() == set())  # the release was executed in any case
-        assert until_it_works(lambda: other.acquire(blocking_timeout=1))
+        servers.restore_network()
+        eventually(lambda: servers.tokens() == set())  # the release was executed in any case
+        assert retry_on_error(lambda: other.acquire(blocking_timeout=1))
         if not first:
-            until_it_works(lock.release)
+            retry_on_error(lock.release)
         assert other.held
-        eventually(lambda: wire.tokens() == {other.lease.token})
-        until_it_works(other.release)
+        eventually(lambda: servers.tokens() == {other.lease.token})
+        retry_on_error(other.release)
 
 
-def test_hand_off(wire: Wire) -> None:
+def test_hand_off_with_a_lost_reply_leaves_exactly_one_holder(servers: ProxiedServers) -> None:
     """The next waiter holds the lock, and no other client does."""
 
-    def hand_on(lose: tuple[int, How] | None = None) -> None:
-        lock, next_one = wire.lock(), wire.lock()
-        assert until_it_works(lambda: lock.acquire(blocking_timeout=5 * SLACK))
-        waiting = InBackground(lambda: next_one.acquire(blocking_timeout=10 * SLACK))
+    def run_hand_off(lost_reply: tuple[int, LossMode] | None = None) -> None:
+        lock, next_waiter = servers.lock(), servers.lock()
+        assert retry_on_error(lambda: lock.acquire(blocking_timeout=5 * SLACK))
+        waiting = InBackground(lambda: next_waiter.acquire(blocking_timeout=10 * SLACK))
         eventually(lambda: lock._wait_queue.waiters)
-        if lose is not None:
-            wire.lose(*lose)
-        until_it_works(lock.release)
-        wire.heal()
+        if lost_reply is not None:
+            servers.drop_reply(*lost_reply)
+        retry_on_error(lock.release)
+        servers.restore_network()
         assert waiting.result(15)
-        assert next_one.held
-        eventually(lambda: wire.tokens() == {next_one.lease.token})
-        until_it_works(next_one.release)
-        eventually(lambda: wire.tokens() == set())
+        assert next_waiter.held
+        eventually(lambda: servers.tokens() == {next_waiter.lease.token})
+        retry_on_error(next_waiter.release)
+        eventually(lambda: servers.tokens() == set())
 
-    hand_on()
+    run_hand_off()
     for after in range(3):
-        hand_on((after, "reset"))
-    hand_on((0, "silence"))
+        run_hand_off((after, "reset"))
+    run_hand_off((0, "silence"))

@@ -14,13 +14,13 @@ from tests.support.clients import PATIENT, eventually, raw
 pytestmark = pytest.mark.usefixtures("forced_engine")
 
 
-def pair(module, url):
+def make_multi_lock(module, url):
     return module.MultiLock(module.Lock(url, name, node_timeout=PATIENT) for name in ("a", "b"))
 
 
 def test_a_multi_lock_whose_reply_is_lost_is_unconfirmed_and_can_be_released_again(proxy, valkey):
-    lock = pair(redbolt, proxy.url)
-    with lock:  # the server learns the scripts
+    lock = make_multi_lock(redbolt, proxy.url)
+    with lock:  # load the scripts into the server
         pass
     assert lock.acquire()
 
@@ -33,7 +33,7 @@ def test_a_multi_lock_whose_reply_is_lost_is_unconfirmed_and_can_be_released_aga
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_a_release_on_which_the_server_hangs_up_fails_only_beside_another_holder(
+def test_release_on_a_dropped_connection_fails_only_if_another_client_holds_the_lock(
     proxy, valkey, background, is_lost
 ):
     def hang_up(sent_before):
@@ -44,7 +44,7 @@ def test_a_release_on_which_the_server_hangs_up_fails_only_beside_another_holder
             raw(valkey, "CLIENT", "UNPAUSE")
 
     lock = redbolt.Lock(proxy.url, "name", node_timeout=PATIENT)
-    with lock:  # the engine learns which command releases
+    with lock:  # let the engine detect the release variant
         pass
 
     with pytest.raises((LockLost, ReleaseUnconfirmed)) if is_lost else nullcontext(), lock:
@@ -60,8 +60,8 @@ def test_a_release_on_which_the_server_hangs_up_fails_only_beside_another_holder
 def test_a_multi_lock_is_not_entered_with_a_grant_that_has_expired(proxy, valkey, clock, monkeypatch):
     run_async, tokens = multi.run_async, []
 
-    def with_a_pause(steps):
-        """The loop is blocked for longer than the lease when the first reply is there."""
+    def with_stall(steps):
+        """Simulate an event loop that stalls for longer than the lease when the first reply arrives."""
         result = None
         try:
             while True:
@@ -73,11 +73,11 @@ def test_a_multi_lock_is_not_entered_with_a_grant_that_has_expired(proxy, valkey
             return end.value
 
     async def enter():
-        async with pair(redbolt.asyncio, proxy.url) as lock:
+        async with make_multi_lock(redbolt.asyncio, proxy.url) as lock:
             assert lock.held
             assert tokens[0] not in (None, raw(valkey, "GET", "a"))
 
-    monkeypatch.setattr(multi, "run_async", lambda steps, engine: run_async(with_a_pause(steps), engine))
+    monkeypatch.setattr(multi, "run_async", lambda steps, engine: run_async(with_stall(steps), engine))
     asyncio.run(enter())
 
 

@@ -1,4 +1,4 @@
-"""Quick tests for mutants that otherwise only tests of real time, or a few cases of a table, would kill.
+"""Quick tests for mutants that otherwise only timing tests, or a few parametrized cases, would kill.
 
 They wait for events and move the clock, so the speed of the machine does not decide whether a mutant dies.
 """
@@ -34,26 +34,26 @@ from tests.support.scripted import ScriptedNode
 from tests.support.waiters import Holder, Stay, Waiters, nothing_left, token_on
 from tests.support.waiting import FOREIGN, NAME, Deployment, calls, take_and_release
 
-PATIENT = 5 * SLACK  # a node timeout that a busy machine does not reach
-LONG = 600  # seconds: a time limit or lease that only a moved clock reaches
-SECOND = 10**9
+NODE_TIMEOUT = 5 * SLACK  # a node timeout that a busy machine does not reach
+LONG_TIMEOUT = 600  # seconds: a timeout or lease that only a clock jump reaches
+NS_PER_SECOND = 10**9
 
 
 @pytest.fixture
-def one(engine_kind, valkeys):
+def single_node(engine_kind, valkeys):
     with Deployment("Lock", engine_kind, list(valkeys)) as deployment:
         yield deployment
 
 
-def test_a_release_does_not_delete_the_token_of_another_client(one):
-    for _ in range(3):  # a script, a trial, and the plain command
-        lock = one.lock()
+def test_a_release_does_not_delete_the_token_of_another_client(single_node):
+    for _ in range(3):  # covers the script, the probe, and the plain command
+        lock = single_node.lock()
         assert lock.acquire()
-        one.take()
+        single_node.take()
         with pytest.raises(redbolt.LockLost):
             lock.release()
-        assert token_on(one.servers[0]) == FOREIGN.encode()
-        one.free()
+        assert token_on(single_node.servers[0]) == FOREIGN.encode()
+        single_node.free()
 
 
 def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
@@ -61,64 +61,64 @@ def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
     for server in servers[:2]:
         raw(server, "SET", NAME, FOREIGN)
     lock = redbolt.RedLock(
-        [server.url for server in servers], NAME, 30, node_timeout=PATIENT, engine=engine_kind
+        [server.url for server in servers], NAME, 30, node_timeout=NODE_TIMEOUT, engine=engine_kind
     )
     assert not lock.acquire(blocking=False)
 
 
 def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys):
-    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
-        lock, waiters = five.lock(node_timeout=PATIENT), Waiters(five.lock)
+    with Deployment("RedLock", engine_kind, list(valkeys)) as five_nodes:
+        lock, waiters = five_nodes.lock(node_timeout=NODE_TIMEOUT), Waiters(five_nodes.lock)
         assert lock.acquire()
         lock.release()  # all connections are open now
         assert lock.acquire()
         assert lock.lease.token  # a token that was read is replaced at the hand-off
         waiters.join(0)
-        for server in five.in_order()[:3]:
+        for server in five_nodes.in_order()[:3]:
             raw(server, "SET", NAME, FOREIGN)
         with suppress(redbolt.LockLost):  # depends on which nodes answer first
             lock.release()
-        nothing_left(five.in_order()[3:])
+        nothing_left(five_nodes.in_order()[3:])
         assert waiters.served == []
-        for server in five.in_order()[:3]:  # on the others, the key may be the waiter's by now
+        for server in five_nodes.in_order()[:3]:  # on the others, the key may be the waiter's by now
             raw(server, "DEL", NAME)
         waiters.end()
 
 
-def test_a_hand_off_does_not_overwrite_the_token_of_another_client(one):
-    for _ in range(3):  # a script, a trial, and the plain command
-        lock, waiters = one.lock(), Waiters(one.lock)
+def test_a_hand_off_does_not_overwrite_the_token_of_another_client(single_node):
+    for _ in range(3):  # covers the script, the probe, and the plain command
+        lock, waiters = single_node.lock(), Waiters(single_node.lock)
         assert lock.acquire()
         assert lock.lease.token  # a token that was read is replaced at the hand-off
         waiters.join(0)
-        one.take()
+        single_node.take()
         with pytest.raises(redbolt.LockLost):
             lock.release()
-        assert token_on(one.servers[0]) == FOREIGN.encode()
-        one.free()
+        assert token_on(single_node.servers[0]) == FOREIGN.encode()
+        single_node.free()
         waiters.end()
 
 
 def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_kind, valkeys):
-    forgetful, *others = servers = list(valkeys)[:3]
+    missing_key_node, *others = servers = list(valkeys)[:3]
     with ExitStack() as stack:
         proxies = [stack.enter_context(FaultProxy(server)) for server in others]
-        urls = [node.url for node in (forgetful, *proxies)]
-        lock = redbolt.RedLock(urls, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
+        urls = [node.url for node in (missing_key_node, *proxies)]
+        lock = redbolt.RedLock(urls, NAME, 30, node_timeout=NODE_TIMEOUT, engine=engine_kind)
 
-        def succeed():
+        def hold_as_successor():
             with lock:
-                eventually(lambda: token_on(forgetful) == lock.lease.token, what="the key is restored")
+                eventually(lambda: token_on(missing_key_node) == lock.lease.token, what="the key is restored")
 
         holder = Holder(lock)
         token = holder.lease.token  # a token that was read is replaced at the hand-off
         eventually(lambda: all(token_on(server) == token for server in servers))
-        raw(forgetful, "DEL", NAME)
-        successor = InBackground(succeed)
+        raw(missing_key_node, "DEL", NAME)
+        successor = InBackground(hold_as_successor)
         eventually(lambda: lock._wait_queue.waiters)
         for proxy in proxies:
-            proxy.hold("down")  # the forgetful node answers before the quorum does
-        with Monitor(forgetful) as monitor:
+            proxy.hold("down")  # the node without the key replies before the quorum does
+        with Monitor(missing_key_node) as monitor:
             releasing = holder.let_go()
             eventually(
                 lambda: any(words[0] == ".GET" for words in monitor.seen()), what="the exchange is refused"
@@ -130,58 +130,61 @@ def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_ki
         nothing_left(servers)
 
 
-def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(one, clock):
-    one.take(LONG * 1000)
-    lock = one.lock(timeout=LONG, waiting="tracking", node_timeout=100 * LONG)
-    waiter = InBackground(lambda: lock.acquire(blocking_timeout=10 * LONG))
-    eventually(one.looks, what="it listens")
-    tries = calls(one.servers[0], "SET")
+def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(single_node, clock):
+    single_node.take(LONG_TIMEOUT * 1000)
+    lock = single_node.lock(timeout=LONG_TIMEOUT, waiting="tracking", node_timeout=100 * LONG_TIMEOUT)
+    waiter = InBackground(lambda: lock.acquire(blocking_timeout=10 * LONG_TIMEOUT))
+    eventually(single_node.looks, what="it listens")
+    tries = calls(single_node.servers[0], "SET")
 
     def has_tried_again():
-        one.renew(LONG * 1000)
+        single_node.renew(LONG_TIMEOUT * 1000)
         clock(10)
-        return calls(one.servers[0], "SET") > tries + 1  # the waiter has handled the refusal before it
+        # A second retry shows that the first was handled.
+        return calls(single_node.servers[0], "SET") > tries + 1
 
     eventually(has_tried_again)
-    clock(11 * LONG)
+    clock(11 * LONG_TIMEOUT)
     assert waiter.result() is False
 
 
-def test_a_waiter_whose_listener_never_answers_tries_all_the_same(one, monkeypatch, clock):
+def test_waiter_retries_even_if_its_listener_never_responds(single_node, monkeypatch, clock):
     monkeypatch.setattr(Listener, "track", lambda *arguments: None)
-    one.take()
-    lock = one.lock(waiting="tracking")
+    single_node.take()
+    lock = single_node.lock(waiting="tracking")
     waiter = InBackground(lambda: take_and_release(lock))
     eventually(lambda: lock.waiting.reason == "it was asked for")
-    one.free()
+    single_node.free()
     clock(1)
     assert waiter.result(5).granted
 
 
-def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(one, clock):
+def test_the_lease_of_a_thread_that_has_ended_is_not_renewed(single_node, clock):
     def acquire(name):
-        lock = redbolt.Lock(one.urls[0], name, engine=one.engine_kind)
+        lock = redbolt.Lock(single_node.urls[0], name, engine=single_node.engine_kind)
         assert lock.acquire()
-        one.renew(10_000, name)
+        single_node.renew(10_000, name)
         return lock, lock.lease
 
     _still_referenced = InBackground(lambda: acquire(NAME)).result()
     clock(2)
-    witness, _ = acquire("witness")
+    control_lock, _ = acquire("witness")
     clock(11)
-    eventually(lambda: raw(one.servers[0], "PTTL", "witness") > 10_000, what="a later lease is renewed")
-    assert raw(one.servers[0], "PTTL", NAME) <= 10_000
-    witness.release()
+    eventually(
+        lambda: raw(single_node.servers[0], "PTTL", "witness") > 10_000, what="a later lease is renewed"
+    )
+    assert raw(single_node.servers[0], "PTTL", NAME) <= 10_000
+    control_lock.release()
 
 
-def test_a_release_reports_a_loss_even_if_the_token_is_back(one, clock):
-    lock = redbolt.Lock(one.urls[0], NAME, engine=one.engine_kind)
+def test_a_release_reports_a_loss_even_if_the_token_is_back(single_node, clock):
+    lock = redbolt.Lock(single_node.urls[0], NAME, engine=single_node.engine_kind)
     assert lock.acquire()
-    token = token_on(one.servers[0])
-    one.free()
+    token = token_on(single_node.servers[0])
+    single_node.free()
     clock(11)
-    assert lock.lost.wait(PATIENT)
-    one.take(token=token.decode())
+    assert lock.lost.wait(NODE_TIMEOUT)
+    single_node.take(token=token.decode())
     with pytest.raises(redbolt.LockLost, match=lock.lost.reason):
         lock.release()
 
@@ -190,9 +193,9 @@ def test_a_failed_connect_delays_the_connects_of_other_locks(engine_of, valkey, 
     with FaultProxy(valkey) as proxy:
         first, second = (engine_of(f"{proxy.url}/{db}") for db in (0, 1))
         proxy.refuse()
-        clock(100 * LONG)
+        clock(100 * LONG_TIMEOUT)
         eventually(lambda: "refused" in causes(attempt(first, limit=0.05))[0].lower())
-        clock(-100 * LONG)  # the back-off now outlasts the test
+        clock(-100 * LONG_TIMEOUT)  # the back-off now outlasts the test
         proxy.accept()
         for _ in range(5):  # a stall may end an attempt before it would connect
             assert attempt(second, limit=0.05).verdict == UNDECIDED
@@ -200,13 +203,13 @@ def test_a_failed_connect_delays_the_connects_of_other_locks(engine_of, valkey, 
         assert proxy.connections == 1
 
 
-def test_an_exiting_process_waits_for_a_server_to_which_it_owes_an_undo(engine_kind, valkey):
-    """It waits for 0.1 s. A stall can only lengthen an exit, so each of several must last that long."""
+def test_exiting_process_waits_for_a_server_with_a_pending_undo(engine_kind, valkey):
+    """The process waits for 0.1 s. A stall can only lengthen an exit, so every exit must take that long."""
     with FaultProxy(valkey) as proxy:
         proxy.hold("down")
         command = [sys.executable, "-m", "tests.long.mutants.exiting", f"{proxy.url}/1", engine_kind]
         for _ in range(3):
-            assert int(subprocess.check_output(command)) > 0.09 * SECOND
+            assert int(subprocess.check_output(command)) > 0.09 * NS_PER_SECOND
 
 
 @pytest.mark.timing
@@ -219,13 +222,13 @@ def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(engine_kind, v
             assert raw(valkey, "INFO", "keyspace")
             proxy.delay(down=0.01)  # the exit waits for 0.1 s at most
             tell(process)
-            assert process.communicate(timeout=PATIENT) == ("", "")
+            assert process.communicate(timeout=NODE_TIMEOUT) == ("", "")
         eventually(lambda: not raw(valkey, "INFO", "keyspace"), 1, "the key is deleted")
 
 
 def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
     with FaultProxy(valkey) as proxy:
-        lock = redbolt.Lock(proxy.url, NAME, LONG, node_timeout=LONG, engine=engine_kind)
+        lock = redbolt.Lock(proxy.url, NAME, LONG_TIMEOUT, node_timeout=LONG_TIMEOUT, engine=engine_kind)
         with lock:
             pass  # opens the connection
         proxy.hold("down")
@@ -234,19 +237,19 @@ def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
         sent_ns = now_ns()
         clock(100)
         proxy.heal()
-        assert acquiring.result().valid_until_ns <= sent_ns + LONG * SECOND
+        assert acquiring.result().valid_until_ns <= sent_ns + LONG_TIMEOUT * NS_PER_SECOND
 
 
-def test_a_lease_ends_when_it_is_handed_off(one):
-    new = partial(one.lock, timeout=LONG, node_timeout=LONG)
-    holder, waiters, stay = Holder(new()), Waiters(new), Stay()
+def test_a_lease_ends_when_it_is_handed_off(single_node):
+    make_lock = partial(single_node.lock, timeout=LONG_TIMEOUT, node_timeout=LONG_TIMEOUT)
+    holder, waiters, section = Holder(make_lock()), Waiters(make_lock), Stay()
     assert holder.lease.token  # a token that was read is replaced at the hand-off
-    waiters.join(0, inside=stay)
+    waiters.join(0, inside=section)
     holder.let_go().result()
-    successor = stay.inside()
+    successor = section.inside()
     held = successor.held, holder.lease.held
     has_ended = holder.lease.ended
-    stay.leave()
+    section.leave()
     waiters.end()
     assert held == (True, False)
     assert has_ended
@@ -254,26 +257,34 @@ def test_a_lease_ends_when_it_is_handed_off(one):
 
 def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
     with FaultProxy(valkey) as proxy:
-        new = partial(redbolt.Lock, proxy.url, NAME, LONG, sleep=LONG, node_timeout=LONG, engine=engine_kind)
-        holder, waiters, stay = Holder(new()), Waiters(new), Stay()
+        make_lock = partial(
+            redbolt.Lock,
+            proxy.url,
+            NAME,
+            LONG_TIMEOUT,
+            sleep=LONG_TIMEOUT,
+            node_timeout=LONG_TIMEOUT,
+            engine=engine_kind,
+        )
+        holder, waiters, section = Holder(make_lock()), Waiters(make_lock), Stay()
         token = holder.lease.token  # a token that was read is replaced at the hand-off
-        waiters.join(0, inside=stay)
+        waiters.join(0, inside=section)
         proxy.hold("down")
         releasing = holder.let_go()
         eventually(lambda: token_on(valkey) not in (token, None))
         sent_ns = now_ns()
         clock(100)
         proxy.heal()
-        valid_until_ns = stay.inside().valid_until_ns
+        valid_until_ns = section.inside().valid_until_ns
         releasing.result()
-        stay.leave()
+        section.leave()
         waiters.end()
-    assert valid_until_ns <= sent_ns + LONG * SECOND
+    assert valid_until_ns <= sent_ns + LONG_TIMEOUT * NS_PER_SECOND
 
 
-def time_out_an_attempt(engine, node, clock, limit=LONG):
-    """Move the clock past the time limit of an attempt, once the node has received it."""
-    attempting = InBackground(lambda: attempt(engine, lease=100 * LONG * SLACK, limit=limit))
+def time_out_an_attempt(engine, node, clock, limit=LONG_TIMEOUT):
+    """Move the clock past an attempt's timeout, once the node has received the attempt."""
+    attempting = InBackground(lambda: attempt(engine, lease=100 * LONG_TIMEOUT * SLACK, limit=limit))
     eventually(lambda: node.received("SET"))
     clock(limit * SLACK)
     assert attempting.result().verdict == UNDECIDED
@@ -283,13 +294,13 @@ def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
     with ScriptedNode([steps.ignore_rest()], answer=by_name(PING=PONG)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock)
-        # The node may read the repetition of the undo, on another connection, before the undo itself.
+        # The node may read the retried undo, on another connection, before the original undo.
         undos = eventually(lambda: [undo for undo in node.received("EVAL") if undo.connection == 0])
         engine.close()
         assert undos[0].argv[-2:] == (KEY, TOKEN)
 
 
-def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of, clock):
+def test_undo_is_retried_before_the_server_closes_the_old_connection(engine_of, clock):
     """The attempt may have been executed, and only its reply lost."""
     abandoned, may_end = threading.Event(), threading.Event()
     unanswered = [steps.expect("SET"), steps.expect("EVAL"), steps.expect_end()]
@@ -298,7 +309,7 @@ def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock, limit=10)
         eventually(lambda: node.received("EVAL"))
-        clock(20 * SLACK)  # after 30 s the engine closes the connection, which also repeats the undo
+        clock(20 * SLACK)  # after 30 s the engine closes the connection, which also retries the undo
         eventually(abandoned.is_set)
         eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)
         undone_on = [one.connection for one in node.received("EVAL") if TOKEN in one.argv]
@@ -308,18 +319,18 @@ def test_an_undo_is_repeated_before_the_server_ends_the_old_connection(engine_of
 
 
 def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
-    """Then a waiter outside the queue can take it. The test plays the waiters that are in the queue."""
+    """A waiter outside the queue can then acquire the lock. The test simulates the queued waiters."""
     _eval, script, *_ = QUEUE_JOIN.variants[-1]
     run_script = partial(raw, valkey, "EVAL", script, 3, NAME, "tickets", "places")
     tickets = [b"%02d" % number for number in range(20)]
-    mailbox = "redbolt_mailbox:1"
-    long_ms = LONG * 1000
+    channel = "redbolt_mailbox:1"
+    long_ms = LONG_TIMEOUT * 1000
 
     with Client(valkey) as listener:
-        listener.ask("SUBSCRIBE", mailbox)
+        listener.ask("SUBSCRIBE", channel)
         raw(valkey, "SET", NAME, FOREIGN, "PX", long_ms)
         for arrival, ticket in enumerate(tickets):
-            run_script("join", ticket, arrival, f"{mailbox} %d {long_ms} ", long_ms)
+            run_script("join", ticket, arrival, f"{channel} %d {long_ms} ", long_ms)
 
         reserved_for = []
         for ticket in tickets[:-1]:
@@ -330,15 +341,17 @@ def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
     assert reserved_for == [*tickets[1:16], None, *tickets[17:]]
 
 
-def test_a_holder_that_loops_leaves_the_lock_free_after_a_run(engine_kind, valkey, clock):
-    name = uuid.uuid4().hex  # the turns of an earlier test would count towards the run
-    new = partial(redbolt.Lock, valkey.url, name, 10 * LONG, node_timeout=LONG, engine=engine_kind)
-    lock, waiters = new(), Waiters(new)
-    clock(LONG)
+def test_looping_holder_yields_the_lock_after_a_streak_of_holds(engine_kind, valkey, clock):
+    name = uuid.uuid4().hex  # the holds of an earlier test would count towards the streak
+    make_lock = partial(
+        redbolt.Lock, valkey.url, name, 10 * LONG_TIMEOUT, node_timeout=LONG_TIMEOUT, engine=engine_kind
+    )
+    lock, waiters = make_lock(), Waiters(make_lock)
+    clock(LONG_TIMEOUT)
     for _ in range(STREAK_HOLDS):
         with lock:
             clock(0.1)
-    clock(-LONG)  # the pause now outlasts the test
+    clock(-LONG_TIMEOUT)  # the yield delay now outlasts the test
     tries = calls(valkey, "SET")
 
     waiters.join(0, lock)
@@ -347,7 +360,7 @@ def test_a_holder_that_loops_leaves_the_lock_free_after_a_run(engine_kind, valke
     served = list(waiters.served)
 
     raw(valkey, "DEL", name)
-    clock(LONG + 1)
+    clock(LONG_TIMEOUT + 1)
     assert waiters.end() == [True]
     assert (has_tried, served) == (False, [])
     assert is_won
@@ -356,7 +369,7 @@ def test_a_holder_that_loops_leaves_the_lock_free_after_a_run(engine_kind, valke
 @on_loop
 async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(engine_kind, valkey):
     with FaultProxy(valkey) as proxy:
-        lock = redbolt.asyncio.Lock(proxy.url, NAME, 30, node_timeout=PATIENT, engine=engine_kind)
+        lock = redbolt.asyncio.Lock(proxy.url, NAME, 30, node_timeout=NODE_TIMEOUT, engine=engine_kind)
         async with lock:
             pass  # opens the connection
         proxy.hold("down")

@@ -29,7 +29,7 @@ def allows_two_holders(valkeys, old, new):
 
 
 @pytest.mark.parametrize("longer", ["01", "012", "0123", "01234"])
-def test_adding_or_removing_one_server_keeps_one_holder(valkeys, longer):
+def test_adding_or_removing_one_server_preserves_mutual_exclusion(valkeys, longer):
     assert not allows_two_holders(valkeys, longer[:-1], longer)
     assert not allows_two_holders(valkeys, longer, longer[:-1])
 
@@ -40,7 +40,7 @@ def test_adding_two_servers_or_swapping_one_allows_two_holders(valkeys, old):
 
 
 @pytest.fixture(scope="module")
-def protected():
+def password_server():
     with LocalNodes(1, password="right") as nodes:
         raw(nodes[0], "ACL", "SETUSER", "reader", "on", ">hunter2", "~*", "+@all", "-set")
         yield nodes[0]
@@ -72,8 +72,10 @@ def use_lock(request, actors, monkeypatch, caplog):
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("credentials", [":hunter2@", "", "reader:hunter2@"])
-def test_a_setup_fault_that_arrives_after_the_quorum_warns_once(valkeys, protected, use_lock, credentials):
-    with FaultProxy(protected) as proxy:
+def test_a_setup_fault_that_arrives_after_the_quorum_warns_once(
+    valkeys, password_server, use_lock, credentials
+):
+    with FaultProxy(password_server) as proxy:
         proxy.delay(down=0.02)
         urls = [*urls_of(valkeys)[:2], f"redis://{credentials}127.0.0.1:{proxy.port}"]
         eventually(lambda: use_lock(urls))

@@ -1,4 +1,4 @@
-"""A lock leaves a streaming credential provider as its client needs it."""
+"""A lock does not break the credential renewal of its client's streaming credential provider."""
 
 import asyncio
 
@@ -18,7 +18,7 @@ from tests.support.clients import raw
 
 
 class Provider(redis.credentials.StreamingCredentialProvider):
-    """Notes where its renewal would run: the first request decides."""
+    """Records where its credential renewal would run, which the first request for credentials decides."""
 
     def __init__(self):
         self.renews_in = self.callback = None
@@ -53,7 +53,7 @@ def client(valkey, provider):
     return redis.asyncio.Redis(host=valkey.host, port=valkey.port, credential_provider=provider)
 
 
-async def use(lock, provider):
+async def check_renewal_loop(lock, provider):
     async with lock:
         assert provider.renews_in is asyncio.get_running_loop()
 
@@ -70,15 +70,15 @@ async def use(lock, provider):
 )
 @pytest.mark.parametrize("is_early", [True, False], ids=["created before the loop", "created in it"])
 @pytest.mark.every_case
-def test_the_renewal_for_an_asyncio_client_starts_in_its_loop(client, provider, make, is_early):
+def test_credential_renewal_for_an_asyncio_client_starts_in_its_loop(client, provider, make, is_early):
     async def main():
-        await use(early if is_early else make(client, "name"), provider)
+        await check_renewal_loop(early if is_early else make(client, "name"), provider)
 
     early = make(client, "early")
     asyncio.run(main())
 
 
-def test_a_blocking_lock_that_connects_first_warns_of_the_renewal(client, provider, valkey, caplog):
+def test_sync_lock_warns_if_first_to_use_an_asyncio_clients_provider(client, provider, valkey, caplog):
     warn_once.cache_clear()
     with redbolt.Lock(redbolt.Node.from_client(client), "name", blocking_timeout=5):
         assert raw(valkey, "EXISTS", "name") == 1
@@ -87,7 +87,7 @@ def test_a_blocking_lock_that_connects_first_warns_of_the_renewal(client, provid
 
 def test_later_connections_do_not_need_the_loop(client, provider, valkey):
     async def main():
-        await use(redbolt.asyncio.Lock(client, "name"), provider)
+        await check_renewal_loop(redbolt.asyncio.Lock(client, "name"), provider)
         with redbolt.Lock(redbolt.Node.from_client(client), "name", blocking_timeout=5):  # blocks the loop
             assert raw(valkey, "EXISTS", "name") == 1
 
@@ -95,20 +95,20 @@ def test_later_connections_do_not_need_the_loop(client, provider, valkey):
 
 
 @pytest.mark.slow
-def test_a_cluster_client_for_asyncio(provider):
+def test_asyncio_cluster_client_renews_credentials_in_its_loop(provider):
     with LocalCluster() as cluster:
         client = redis.asyncio.RedisCluster(cluster[0].host, cluster[0].port, credential_provider=provider)
-        asyncio.run(use(redbolt.asyncio.Lock(client, "name"), provider))
+        asyncio.run(check_renewal_loop(redbolt.asyncio.Lock(client, "name"), provider))
 
 
 @pytest.mark.slow
-def test_the_provider_of_sentinels_keeps_its_callback(provider):
+def test_sentinel_credential_provider_keeps_its_callback(provider):
     with LocalSentinels(replicas=1) as group:
-        places, other = [(node.host, node.port) for node in group.sentinels], Provider()
-        manager = redis.sentinel.Sentinel(places, sentinel_kwargs={"credential_provider": provider})
+        addresses, other = [(node.host, node.port) for node in group.sentinels], Provider()
+        manager = redis.sentinel.Sentinel(addresses, sentinel_kwargs={"credential_provider": provider})
         client = manager.master_for("main")
         callback = provider.callback
         with redbolt.Lock(client, "name"):
             assert provider.callback is callback
-        manager = redis.asyncio.sentinel.Sentinel(places, sentinel_kwargs={"credential_provider": other})
-        asyncio.run(use(redbolt.asyncio.Lock(manager.master_for("main"), "name"), other))
+        manager = redis.asyncio.sentinel.Sentinel(addresses, sentinel_kwargs={"credential_provider": other})
+        asyncio.run(check_renewal_loop(redbolt.asyncio.Lock(manager.master_for("main"), "name"), other))

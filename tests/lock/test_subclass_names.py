@@ -1,4 +1,4 @@
-"""A subclass of a lock may use private names of one word: redbolt's own have at least two."""
+"""A lock subclass may use single-word private names, because redbolt's own have at least two words."""
 
 import ast
 import asyncio
@@ -21,10 +21,31 @@ import redbolt.zookeeper
 from tests.support.clients import PATIENT
 
 MODULES = ["", ".asyncio", ".compat.redis_py", ".sql", ".asyncio.sql", ".zookeeper", ".asyncio.zookeeper"]
-WORDS = ["_queue", "_key", "_engine", "_client", "_name", "_lock", "_profile", "_layout", "_state", "_cache"]
-WORDS += ["_logger", "_arguments", "_end", "_exit", "_run", "_timeout", "_library", "_retries", "_settings"]
+SUBCLASS_ATTRIBUTES = [
+    "_queue",
+    "_key",
+    "_engine",
+    "_client",
+    "_name",
+    "_lock",
+    "_profile",
+    "_layout",
+    "_state",
+    "_cache",
+]
+SUBCLASS_ATTRIBUTES += [
+    "_logger",
+    "_arguments",
+    "_end",
+    "_exit",
+    "_run",
+    "_timeout",
+    "_library",
+    "_retries",
+    "_settings",
+]
 
-PICKLED = {
+PICKLED_NAMES = {
     "PlainSemaphore|CountDownLatch|Stock": {"_lock"},
     "RateLimiter": {"_lock", "_limits", "_most"},
     "zookeeper": {"_folder", "_hosts", "_login", "_rule"},
@@ -43,49 +64,51 @@ def lock_classes():
 
 
 @cache
-def syntax_of(module):
+def parse_module(module):
     return ast.parse(Path(sys.modules[module].__file__).read_text(encoding="utf-8"))
 
 
-def names_of(kind):
-    """What the class and its bases define or declare, and what their methods use of ``self``."""
+def member_names(kind):
+    """Yield the names that the class and its bases define, declare or access on ``self``."""
     for base in kind.__mro__:
         if base.__module__.startswith("redbolt"):
             yield from vars(base)
             yield from inspect.get_annotations(base)
-            for body in syntax_of(base.__module__).body:
+            for body in parse_module(base.__module__).body:
                 if isinstance(body, ast.ClassDef) and body.name == base.__name__:
                     attributes = (node for node in ast.walk(body) if isinstance(node, ast.Attribute))
                     yield from (node.attr for node in attributes if ast.unparse(node.value) == "self")
 
 
-def of_one_word(names):
+def single_word_names(names):
     return {name for name in names if re.fullmatch("_[a-z]+", name)}
 
 
-def test_no_lock_class_takes_a_private_name_of_one_word():
+def test_no_lock_class_uses_a_single_word_private_name():
     taken = {}
     for path, kind in lock_classes():
-        allowed = [names for pattern, names in PICKLED.items() if re.search(pattern, path)]
-        taken[path] = of_one_word(names_of(kind)).difference(*allowed)
+        allowed = [names for pattern, names in PICKLED_NAMES.items() if re.search(pattern, path)]
+        taken[path] = single_word_names(member_names(kind)).difference(*allowed)
 
     assert {"redbolt.Lock", "redbolt.asyncio.Stock", "redbolt.compat.redis_py.AsyncLock"} <= taken.keys()
     assert {path: names for path, names in taken.items() if names} == {}
 
 
 def with_own_attributes(kind, *arguments, **options):
-    class Own(kind):
+    class UserSubclass(kind):
         def __init__(self):
             super().__init__(*arguments, **options)
-            assert not of_one_word(vars(self))
-            for word in WORDS:
+            assert not single_word_names(vars(self))
+            for word in SUBCLASS_ATTRIBUTES:
                 setattr(self, word, word)
 
-    return Own()
+    return UserSubclass()
 
 
 def assert_unchanged(lock):
-    assert {name: getattr(lock, name) for name in of_one_word(vars(lock))} == {word: word for word in WORDS}
+    assert {name: getattr(lock, name) for name in single_word_names(vars(lock))} == {
+        word: word for word in SUBCLASS_ATTRIBUTES
+    }
 
 
 def locks_of(api, url, **options):
@@ -97,11 +120,11 @@ def locks_of(api, url, **options):
 
 
 def test_a_subclass_for_threads_keeps_its_attributes(engine_kind, valkey):
-    with redis.Redis.from_url(valkey.url) as client, ThreadPoolExecutor(1) as rival:
+    with redis.Redis.from_url(valkey.url) as client, ThreadPoolExecutor(1) as contender:
         compat = with_own_attributes(redbolt.compat.redis_py.Lock, client, "compat", timeout=30)
         for lock in (*locks_of(redbolt, valkey.url, engine=engine_kind), compat):
             with lock:
-                assert not rival.submit(lock.acquire, blocking_timeout=0.02).result()
+                assert not contender.submit(lock.acquire, blocking_timeout=0.02).result()
             assert_unchanged(lock)
 
 
@@ -120,11 +143,11 @@ class JobLock(redbolt.zookeeper.Lock):
 
 
 @pytest.mark.parametrize("own", [{}, {"_key": b"own", "_settings": "own"}])
-def test_a_pickle_keeps_the_attributes_of_a_subclass_apart(own):
+def test_pickle_keeps_subclass_attributes_separate_from_internal_state(own):
     lock = JobLock("zk://127.0.0.1:1", "name")  # nothing connects
     vars(lock).update(own)
 
     copy = pickle.loads(pickle.dumps(lock))
 
     assert copy._server_key == b"name"
-    assert {name: value for name, value in vars(copy).items() if name in WORDS} == own
+    assert {name: value for name, value in vars(copy).items() if name in SUBCLASS_ATTRIBUTES} == own

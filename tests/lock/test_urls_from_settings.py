@@ -1,4 +1,4 @@
-"""URLs as the settings of applications deliver them. They are only read: nothing connects."""
+"""Mistakes in URLs that come from application settings. The URLs are only parsed: nothing connects."""
 
 import click
 import pytest
@@ -28,7 +28,7 @@ from redbolt.node import as_node
         ({"unix_socket_path": "/run/valkey.sock"}, False),
     ],
 )
-def test_an_empty_host_meant_localhost_in_silence(given, warns, caplog):
+def test_empty_host_warns_once(given, warns, caplog):
     warn_once.cache_clear()
     for _ in range(2):
         Node.from_url(given) if isinstance(given, str) else Node.from_client(redis.Redis(**given))
@@ -45,7 +45,7 @@ def test_an_empty_host_meant_localhost_in_silence(given, warns, caplog):
         ("", ["-n", "one"], False),
     ],
 )
-def test_an_empty_variable_meant_localhost_in_silence(value, options, warns, monkeypatch, capsys):
+def test_empty_node_environment_variable_warns(value, options, warns, monkeypatch, capsys):
     monkeypatch.delenv("REDBOLT_NODE", raising=False)
     if value is not None:
         monkeypatch.setenv("REDBOLT_NODE", value)
@@ -54,7 +54,7 @@ def test_an_empty_variable_meant_localhost_in_silence(value, options, warns, mon
     assert ("REDBOLT_NODE is empty" in capsys.readouterr().err) == warns
 
 
-def test_a_blank_variable_meant_no_server_and_a_free_lock(monkeypatch):
+def test_whitespace_node_environment_variable_is_a_usage_error(monkeypatch):
     monkeypatch.setenv("REDBOLT_NODE", " ")
     with pytest.raises(click.UsageError, match="only whitespace"):
         cli.commands["who"].make_context("who", ["job"])
@@ -71,7 +71,7 @@ def test_a_blank_variable_meant_no_server_and_a_free_lock(monkeypatch):
         ("redis://one;redis://two", "RedLock"),
     ],
 )
-def test_a_refusal_names_the_remedy(given, remedy):
+def test_invalid_url_error_suggests_a_fix_and_hides_the_password(given, remedy):
     with pytest.raises((TypeError, ValueError), match=remedy) as caught:
         as_node(given)
     assert "sesame" not in str(caught.value)

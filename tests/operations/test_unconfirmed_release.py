@@ -10,7 +10,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._operations import unconfirmed
 from redbolt._pure.maintenance import Maintenance
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.actors import actors_on_valkey
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
@@ -213,7 +213,7 @@ def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(v
     for place in places:
         assert lock.acquire(blocking_timeout=20), place
         assert raw(valkey, "GET", "name") == lock.lease.value
-        if interrupted(place, lock.release):
+        if run_with_interrupt(place, lock.release):
             with suppress(redbolt.LockNotOwned):
                 lock.release()  # an interrupted release can be repeated
         eventually(lambda: not raw(valkey, "EXISTS", "name"), what=f"it is free after {place}")

@@ -18,7 +18,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode
 from redbolt.monitoring import Event, observe
-from tests.lock.test_interrupts import Instruction, Interrupt, interrupted
+from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 from tests.support.transactions import Data, free
@@ -91,7 +91,7 @@ def test_an_interrupt_at_each_place(threads: Data, options: dict[str, Any]) -> N
     written = 0
     for number, at in enumerate(places(lambda: use("first"))):
         name = f"name {number}"
-        stopped = interrupted(at, lambda name=name: use(name))  # type: ignore[misc]
+        stopped = run_with_interrupt(at, lambda name=name: use(name))  # type: ignore[misc]
         free(threads.server, name)
         written += whole(threads, name)
         assert stopped or whole(threads, name), at
@@ -165,7 +165,7 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
 
         def strike(use: Callable[[], None], at: Instruction = at) -> None:
             nonlocal stopped
-            stopped = interrupted(at, use)
+            stopped = run_with_interrupt(at, use)
 
         for other in together(name, strike):
             try:
@@ -224,4 +224,6 @@ def test_an_interrupt_in_an_update_that_follows(threads, ahead):
     follow("first", trace)
     follow("second", trace)
     assert any(place[0].co_qualname == "WaitLoop.wait" for place in seen)
-    assert sum(follow(f"name {n}", partial(interrupted, at)) for n, at in enumerate(some_of(list(seen))))
+    assert sum(
+        follow(f"name {n}", partial(run_with_interrupt, at)) for n, at in enumerate(some_of(list(seen)))
+    )

@@ -4,7 +4,7 @@ import pytest
 
 import redbolt
 from redbolt._engine.listener import dispatcher_for
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 
 
@@ -20,7 +20,7 @@ def test_an_interrupt_leaks_no_listener(valkey, engine_kind, method):
 
     interrupts = 0
     for place in eventually(places):
-        interrupts += interrupted(place, lock.acquire)
+        interrupts += run_with_interrupt(place, lock.acquire)
         assert not dispatcher_for(lock._lock_engine, "queue").listeners, place
         assert not dispatcher_for(lock._lock_engine, "tracking").listeners, place
     assert interrupts

@@ -3,4 +3,4 @@
 from tests.support.actors import actors_anywhere, actors_on_valkey
 
 actors = actors_on_valkey
-anywhere = actors_anywhere
+any_server_actors = actors_anywhere

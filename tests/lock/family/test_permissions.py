@@ -1,5 +1,5 @@
-"""A user with the commands, keys and channels that docs/permissions.md names can do all that each type does,
-and needs all of the commands.
+"""The commands, keys and channels in docs/permissions.md are sufficient for each lock type, and every listed
+command is necessary.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
 
-PAGE = Path(__file__).parents[3] / "docs" / "permissions.md"
-ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PAGE.read_text(), re.M)
+PERMISSIONS_PAGE = Path(__file__).parents[3] / "docs" / "permissions.md"
+ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PERMISSIONS_PAGE.read_text(), re.M)
 COMMANDS = {
     lock_type: [command.replace("\\", "").lower() for command in re.findall("`(.*?)`", commands)]
-    for faces, commands, _, _ in ROWS
-    for lock_type in re.findall("`(.*?)`", faces)
+    for type_names, commands, _, _ in ROWS
+    for lock_type in re.findall("`(.*?)`", type_names)
 }
-PLACES = {
+ACL_PATTERNS = {
     lock_type: re.findall("`(.*?)`", f"{keys} {channels}")
-    for faces, _, keys, channels in ROWS
-    for lock_type in re.findall("`(.*?)`", faces)
+    for type_names, _, keys, channels in ROWS
+    for lock_type in re.findall("`(.*?)`", type_names)
 }
-ALONE = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
-LOCK_ACL_LINES = re.findall("^ACL SETUSER (?:shop|payments) .*", PAGE.read_text(), re.M)
-LOGIN = ["+hello", "+ping", "+client|setname"]
-WAYS = {"usual way": None, "by channel": "channel"}
+SINGLE_NODE_TYPES = [lock_type for lock_type in COMMANDS if lock_type not in ("RedLock", "MultiLock")]
+LOCK_ACL_LINES = re.findall("^ACL SETUSER (?:shop|payments) .*", PERMISSIONS_PAGE.read_text(), re.M)
+HANDSHAKE_COMMANDS = ["+hello", "+ping", "+client|setname"]
+WAITING_MODES = {"usual way": None, "by channel": "channel"}
 
 
-def knows(node: LocalNode, command: str) -> bool:
+def has_command(node: LocalNode, command: str) -> bool:
     """Whether the server has a command."""
     try:
         return bool(raw(node, "ACL", "SETUSER", "clerk", f"+{command}"))
@@ -47,16 +47,16 @@ def knows(node: LocalNode, command: str) -> bool:
         return False
 
 
-def refused(node: LocalNode) -> set[str]:
+def acl_denials(node: LocalNode) -> set[str]:
     return {entry[entry.index(b"object") + 1].decode() for entry in raw(node, "ACL", "LOG")}
 
 
 @contextmanager
-def as_clerk(lock_type: str, node: LocalNode) -> Iterator[str]:
-    """The URL of the server, with the user that may use just this type of lock."""
-    known = [f"+{name}" for name in COMMANDS[lock_type] if knows(node, name)]
-    rights = ["-@all", *LOGIN, *known, *PLACES[lock_type]]
-    raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
+def restricted_user_url(lock_type: str, node: LocalNode) -> Iterator[str]:
+    """Yield the server's URL for a user who has only the permissions of this lock type."""
+    known = [f"+{name}" for name in COMMANDS[lock_type] if has_command(node, name)]
+    permissions = ["-@all", *HANDSHAKE_COMMANDS, *known, *ACL_PATTERNS[lock_type]]
+    raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *permissions)
     raw(node, "ACL", "LOG", "RESET")
     raw(node, "CONFIG", "RESETSTAT")
     try:
@@ -65,7 +65,7 @@ def as_clerk(lock_type: str, node: LocalNode) -> Iterator[str]:
         raw(node, "ACL", "DELUSER", "clerk")
 
 
-def test_the_table_has_all_types() -> None:
+def test_permissions_table_lists_every_lock_type() -> None:
     assert set(COMMANDS) == {
         "Lock", "RedLock", "MultiLock", "ReentrantLock", "FencedLock", "FairLock", "ReadWriteLock",
         "Semaphore", "PlainSemaphore", "CountDownLatch",
@@ -73,41 +73,48 @@ def test_the_table_has_all_types() -> None:
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("waiting", WAYS.values(), ids=WAYS)
-@pytest.mark.parametrize("lock_type", ALONE)
-def test_these_rights_are_enough(
+@pytest.mark.parametrize("waiting", WAITING_MODES.values(), ids=WAITING_MODES)
+@pytest.mark.parametrize("lock_type", SINGLE_NODE_TYPES)
+def test_documented_permissions_are_sufficient(
     lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
 ) -> None:
-    with as_clerk(lock_type, node) as url:
-        use(url, lock_type, engine_kind, waiting, node)
+    with restricted_user_url(lock_type, node) as url:
+        exercise_lock(url, lock_type, engine_kind, waiting, node)
 
 
-def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode) -> None:
-    """Do all that this type does, and check that the server refuses nothing."""
+def exercise_lock(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode) -> None:
+    """Run every operation of this lock type, and check that the server denies nothing."""
     options: dict[str, Any] = {"engine": engine_kind, "node_timeout": 2, "sleep": 60}
     if lock_type != "Lock":
         options["waiting"] = waiting
     by_channel = options.get("waiting") == "channel" or lock_type == "FairLock"
-    signs = {"cmdstat_pttl", "cmdstat_type", "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking"}
+    waiter_commands = {
+        "cmdstat_pttl",
+        "cmdstat_type",
+        "cmdstat_subscribe" if by_channel else "cmdstat_client|tracking",
+    }
 
-    def it_waits() -> None:
-        eventually(lambda: signs <= set(raw(node, "INFO", "commandstats")), what=f"the server has {signs}")
+    def wait_for_waiter() -> None:
+        eventually(
+            lambda: waiter_commands <= set(raw(node, "INFO", "commandstats")),
+            what=f"the server has {waiter_commands}",
+        )
 
     if lock_type == "CountDownLatch":
         latch = redbolt.CountDownLatch(url, "name", **options)
         assert latch.set_count(1)
         thread = threading.Thread(target=latch.wait)
         thread.start()
-        it_waits()
+        wait_for_waiter()
         latch.count_down()
     elif lock_type == "PlainSemaphore":
-        seats = redbolt.PlainSemaphore(url, "name", **options)
-        assert seats.set_permits(1)
-        assert seats.available() == 1
-        with seats:
-            thread = threading.Thread(target=seats.acquire)
+        semaphore = redbolt.PlainSemaphore(url, "name", **options)
+        assert semaphore.set_permits(1)
+        assert semaphore.available() == 1
+        with semaphore:
+            thread = threading.Thread(target=semaphore.acquire)
             thread.start()
-            it_waits()
+            wait_for_waiter()
     else:
         if lock_type == "Semaphore":
             options["permits"] = 1
@@ -119,21 +126,25 @@ def use(url: str, lock_type: str, engine_kind: str, waiting: str | None, node: L
             assert sides[0].owned()
             assert sides[0].locked()
             assert lock_type == "Semaphore" or sides[0].holder() is not None
-            alone = {"local_queue": False} if lock_type in ("Lock", "ReentrantLock", "FencedLock") else {}
-            waiter = getattr(redbolt, lock_type)(url, "name", **options, **alone)  # asks the server
+            no_local_queue = (
+                {"local_queue": False} if lock_type in ("Lock", "ReentrantLock", "FencedLock") else {}
+            )
+            waiter = getattr(redbolt, lock_type)(url, "name", **options, **no_local_queue)  # asks the server
             other = waiter.read if lock_type == "ReadWriteLock" else waiter
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
             thread.start()
-            it_waits()
+            wait_for_waiter()
         thread.join(5 * SLACK)
-        use_further(lock_type, lock, other, node)
+        exercise_rare_paths(lock_type, lock, other, node)
     thread.join(5 * SLACK)
     assert not thread.is_alive()
-    assert refused(node) <= {"redbolt_queue:{name}"}  # the rights of the queue are optional
+    assert acl_denials(node) <= {"redbolt_queue:{name}"}  # the queue permissions are optional
 
 
-def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
-    """What needs commands of its own: somebody gives up, is gone, leaves others behind, or is thrown out."""
+def exercise_rare_paths(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
+    """Run the paths that need extra commands: a waiter times out, a permit expires, a reader leaves while
+    another remains, and a holder is evicted.
+    """
     if lock_type == "ReadWriteLock":
         with lock.read:
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
@@ -150,22 +161,22 @@ def use_further(lock_type: str, lock: Any, other: Any, node: LocalNode) -> None:
         raw(node, "RPUSH", "redisson_lock_queue:{name}", "a client of Redisson")
         raw(node, "ZADD", "redisson_lock_timeout:{name}", 1e13, "a client of Redisson")
 
-        def gives_up() -> bool:
+        def time_out_waiter() -> bool:
             """A fair waiter leaves the queue in the background, and a stalled one never joins it."""
             InBackground(lambda: other.acquire(blocking_timeout=0.1)).result()
             return lock_type != "FairLock" or "cmdstat_lrem" in raw(node, "INFO", "commandstats")
 
-        eventually(gives_up)
+        eventually(time_out_waiter)
         assert lock.force_unlock()
 
 
 def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]:
-    """The commands that the server runs for this type, with either way of waiting."""
+    """Return the commands that the server runs for this lock type, in both waiting modes."""
     used = set()
-    for waiting in WAYS.values():
+    for waiting in WAITING_MODES.values():
         raw(node, "FLUSHALL")
-        with as_clerk(lock_type, node) as url:
-            use(url, lock_type, engine_kind, waiting, node)
+        with restricted_user_url(lock_type, node) as url:
+            exercise_lock(url, lock_type, engine_kind, waiting, node)
             used |= {name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats")}
         redbolt.close()
     if "eval" in used:
@@ -174,8 +185,8 @@ def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("lock_type", [lock_type for lock_type in ALONE if lock_type != "Lock"])
-def test_none_of_the_commands_is_superfluous(lock_type: str, engine_kind: str, valkey: LocalNode) -> None:
+@pytest.mark.parametrize("lock_type", [lock_type for lock_type in SINGLE_NODE_TYPES if lock_type != "Lock"])
+def test_every_documented_command_is_used(lock_type: str, engine_kind: str, valkey: LocalNode) -> None:
     assert set(COMMANDS[lock_type]) - commands_used(lock_type, engine_kind, valkey) == set()
 
 
@@ -184,15 +195,15 @@ def test_none_of_the_commands_is_superfluous(lock_type: str, engine_kind: str, v
     shutil.which("redis-server") is None,
     reason="redis-server is not installed (Debian: apt-get install redis-server)",
 )
-def test_a_lock_needs_each_command_on_valkey_or_on_redis(engine_kind: str, valkey: LocalNode) -> None:
-    """It uses scripts only on a server that lacks ``DELIFEQ`` and ``SET IFEQ``."""
+def test_lock_uses_every_documented_command_on_valkey_or_redis(engine_kind: str, valkey: LocalNode) -> None:
+    """A Lock uses scripts only on a server that lacks ``DELIFEQ`` and ``SET IFEQ``."""
     with LocalNodes(server="redis-server") as others:
         used = commands_used("Lock", engine_kind, valkey) | commands_used("Lock", engine_kind, others[0])
     assert set(COMMANDS["Lock"]) - used == set()
 
 
 @pytest.mark.parametrize("line", LOCK_ACL_LINES, ids=["lock", "pay"])
-def test_an_acl_line_works_as_printed(line: str, engine_kind: str, node: LocalNode) -> None:
+def test_documented_acl_lines_work_verbatim(line: str, engine_kind: str, node: LocalNode) -> None:
     raw(node, *line.split())
     raw(node, "ACL", "LOG", "RESET")
     user, name = line.split()[2], "pay:17" if "~pay:" in line else "lock:17"
@@ -204,5 +215,5 @@ def test_an_acl_line_works_as_printed(line: str, engine_kind: str, node: LocalNo
         eventually(lambda: raw(node, "EXISTS", f"redbolt_queue:{{{name}}}"), what="the waiter has a ticket")
     assert (waiter.result(), call()) == (1, 1)
     assert decorator is redbolt.locked or redbolt.forget_result(url, name)
-    assert refused(node) <= {"delifeq", "delex"}
+    assert acl_denials(node) <= {"delifeq", "delex"}
     raw(node, "ACL", "DELUSER", user)

@@ -1,4 +1,4 @@
-"""Semaphore: leased permits, on the data of Redisson's RPermitExpirableSemaphore."""
+"""Semaphore leases its permits, using the layout of Redisson's RPermitExpirableSemaphore."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 
 
-def test_as_many_as_there_are_permits(anywhere: Actors) -> None:
-    sem, everybody = anywhere.lock("Semaphore", permits=3), [anywhere.new() for _ in range(5)]
-    assert everybody[0].do(sem.available) == 3
-    assert [actor.do(lambda: sem.acquire(blocking=False)) for actor in everybody] == [True] * 3 + [False] * 2
-    assert everybody[0].do(sem.available) == 0
-    assert everybody[0].do(sem.locked)
-    ids = {everybody[who].do(lambda: sem.lease.token) for who in range(3)}
-    members = anywhere.ask("ZRANGE", "{name}:timeout", 0, -1)
+def test_semaphore_admits_one_holder_per_permit(any_server_actors: Actors) -> None:
+    sem, callers = any_server_actors.lock("Semaphore", permits=3), [any_server_actors.new() for _ in range(5)]
+    assert callers[0].do(sem.available) == 3
+    assert [actor.do(lambda: sem.acquire(blocking=False)) for actor in callers] == [True] * 3 + [False] * 2
+    assert callers[0].do(sem.available) == 0
+    assert callers[0].do(sem.locked)
+    ids = {callers[who].do(lambda: sem.lease.token) for who in range(3)}
+    members = any_server_actors.ask("ZRANGE", "{name}:timeout", 0, -1)
     assert {member.hex().encode() for member in members} == ids
-    waiting = everybody[3].start(sem.acquire)
-    everybody[0].do(sem.release)
+    waiting = callers[3].start(sem.acquire)
+    callers[0].do(sem.release)
     assert waiting.result(5 * SLACK)
     with pytest.raises(LockNotOwned):
-        everybody[0].do(sem.release)
+        callers[0].do(sem.release)
     for who in (1, 2, 3):
-        everybody[who].do(sem.release)
-    assert anywhere.ask("GET", "name") == b"3"
-    assert anywhere.ask("EXISTS", "{name}:timeout") == 0
+        callers[who].do(sem.release)
+    assert any_server_actors.ask("GET", "name") == b"3"
+    assert any_server_actors.ask("EXISTS", "{name}:timeout") == 0
 
 
-def test_a_permit_whose_holder_is_gone_is_free_again(actors: Actors) -> None:
+def test_permit_becomes_available_when_its_lease_expires(actors: Actors) -> None:
     lease = 0.5 * SLACK
     sem, one, two = actors.lock("Semaphore", lease, permits=1), actors.new(), actors.new()
     started = time.monotonic()
@@ -51,22 +51,22 @@ def test_a_permit_whose_holder_is_gone_is_free_again(actors: Actors) -> None:
     assert one.do(sem.available) == 1
 
 
-def test_the_number_of_permits_changes(actors: Actors) -> None:
-    """What was set first counts, whatever other objects say."""
-    sem, everybody = actors.lock("Semaphore", permits=2), [actors.new() for _ in range(4)]
-    everybody[0].do(sem.acquire)
+def test_only_set_permits_changes_the_permit_count(actors: Actors) -> None:
+    """The first count stored on the server applies, regardless of the ``permits`` of other objects."""
+    sem, callers = actors.lock("Semaphore", permits=2), [actors.new() for _ in range(4)]
+    callers[0].do(sem.acquire)
     other = actors.lock("Semaphore", permits=50)
-    assert everybody[1].do(other.available) == 1
-    assert everybody[1].do(lambda: other.set_permits(4)) == 3
-    assert all(actor.do(lambda: sem.acquire(blocking=False)) for actor in everybody[1:])
-    assert everybody[0].do(lambda: sem.set_permits(1)) == -3
-    for actor in everybody:
+    assert callers[1].do(other.available) == 1
+    assert callers[1].do(lambda: other.set_permits(4)) == 3
+    assert all(actor.do(lambda: sem.acquire(blocking=False)) for actor in callers[1:])
+    assert callers[0].do(lambda: sem.set_permits(1)) == -3
+    for actor in callers:
         actor.do(sem.release)
-    assert everybody[0].do(sem.available) == 1
+    assert callers[0].do(sem.available) == 1
 
 
-def test_redisson_is_told_of_free_permits_only(engine_kind: str, valkey: LocalNode) -> None:
-    """It wakes as many waiters as the message says, and fails at a number below 0."""
+def test_set_permits_notifies_redisson_only_if_permits_are_free(engine_kind: str, valkey: LocalNode) -> None:
+    """Redisson wakes as many waiters as the message says, and fails on a negative number."""
     sem, other = (redbolt.Semaphore(valkey.url, "name", 2, 10, engine=engine_kind) for _ in range(2))
     with Redis.from_url(valkey.url) as client, client.pubsub() as channel, sem, other:
         channel.subscribe("redisson_sc:{name}")
@@ -75,8 +75,8 @@ def test_redisson_is_told_of_free_permits_only(engine_kind: str, valkey: LocalNo
         assert [message["data"] for message in messages] == [1, b"3"]
 
 
-def test_a_release_tells_redisson_of_free_permits_only(engine_kind: str, valkey: LocalNode) -> None:
-    """There may be fewer permits by now than are held."""
+def test_release_notifies_redisson_only_if_permits_are_free(engine_kind: str, valkey: LocalNode) -> None:
+    """The permit count may have been lowered below the number of held permits."""
     sem, other, third = (redbolt.Semaphore(valkey.url, "name", 3, 10, engine=engine_kind) for _ in range(3))
     plain = redbolt.PlainSemaphore(valkey.url, "plain", engine=engine_kind)
     with Redis.from_url(valkey.url) as client, client.pubsub() as channel:
@@ -95,37 +95,39 @@ def test_a_release_tells_redisson_of_free_permits_only(engine_kind: str, valkey:
             assert channel.get_message(timeout=5 * SLACK)["data"] == b"1"
 
 
-def test_permits_that_are_held_count_when_only_their_number_was_deleted(actors: Actors) -> None:
-    sem, everybody = actors.lock("Semaphore", permits=3), [actors.new() for _ in range(4)]
+def test_held_permits_still_count_after_the_counter_key_is_deleted(actors: Actors) -> None:
+    sem, callers = actors.lock("Semaphore", permits=3), [actors.new() for _ in range(4)]
     for who in (0, 1):
-        everybody[who].do(sem.acquire)
+        callers[who].do(sem.acquire)
     actors.ask("DEL", "name")
-    assert everybody[0].do(sem.available) == 1
-    everybody[0].do(sem.release)
+    assert callers[0].do(sem.available) == 1
+    callers[0].do(sem.release)
     assert actors.ask("EXISTS", "name") == 0
-    assert [everybody[who].do(lambda: sem.acquire(blocking=False)) for who in (0, 2, 3)] == [
+    assert [callers[who].do(lambda: sem.acquire(blocking=False)) for who in (0, 2, 3)] == [
         True,
         True,
         False,
     ]
     for who in (0, 1, 2):
-        everybody[who].do(sem.release)
-    assert everybody[0].do(sem.available) == 3
+        callers[who].do(sem.release)
+    assert callers[0].do(sem.available) == 3
 
 
-def test_permits_end_with_their_semaphore(actors: Actors) -> None:
-    """Redisson's trySetPermits can say when that is. The next semaphore of that name has its own number."""
+def test_permits_expire_together_with_the_counter_key(actors: Actors) -> None:
+    """Redisson's trySetPermits can give the counter a TTL. The next semaphore with the same name has its own
+    permit count.
+    """
     actors.ask("SET", "name", 2, "PX", 60_000)
     sem, one = actors.lock("Semaphore", 600, permits=9), actors.new()
     one.do(sem.acquire)
     assert 50_000 < actors.ask("PTTL", "{name}:timeout") <= 60_000
-    actors.ask("DEL", "name")  # also if only the number is deleted, or evicted
+    actors.ask("DEL", "name")  # the TTL also survives if only the counter is deleted or evicted
     two = actors.new()
     two.do(sem.acquire)
     assert 50_000 < actors.ask("PTTL", "name") <= 60_000
 
 
-def test_an_id_that_is_used_twice_costs_no_permit(actors: Actors) -> None:
+def test_duplicate_token_is_refused_without_leaking_a_permit(actors: Actors) -> None:
     sem, one, two = actors.lock("Semaphore", permits=3), actors.new(), actors.new()
     assert one.do(lambda: sem.acquire(token="ab" * 16))
     assert not two.do(lambda: sem.acquire(token="ab" * 16, blocking=False))
@@ -133,7 +135,7 @@ def test_an_id_that_is_used_twice_costs_no_permit(actors: Actors) -> None:
     assert one.do(sem.available) == 3
 
 
-def test_a_name_that_a_lock_has(actors: Actors) -> None:
+def test_semaphore_cannot_be_used_while_a_lock_holds_its_key(actors: Actors) -> None:
     lock, one, two = actors.lock("Lock"), actors.new(), actors.new()
     permits, plain = actors.lock("Semaphore", permits=3), actors.latch("PlainSemaphore")
     one.do(lock.acquire)
@@ -149,7 +151,7 @@ def test_a_name_that_a_lock_has(actors: Actors) -> None:
     assert two.do(permits.locked)
 
 
-def test_one_permit_for_a_caller_and_object(actors: Actors) -> None:
+def test_caller_holds_at_most_one_permit_per_semaphore_object(actors: Actors) -> None:
     sem, actor = actors.lock("Semaphore", permits=2), actors.new()
     actor.do(sem.acquire)
     assert not actor.do(lambda: sem.acquire(blocking=False))
@@ -161,7 +163,7 @@ def test_one_permit_for_a_caller_and_object(actors: Actors) -> None:
     actor.do(sem.release)
 
 
-def test_what_cannot_work(actors: Actors) -> None:
+def test_semaphore_rejects_invalid_permits_transactions_and_keys_of_another_type(actors: Actors) -> None:
     for permits in (0, -1, 1 << 31):
         with pytest.raises(ValueError, match="permits must be from 1"):
             actors.lock("Semaphore", permits=permits)
@@ -177,34 +179,36 @@ def test_what_cannot_work(actors: Actors) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_random_calls_as_in_a_model(actors: Actors, seed: int) -> None:
-    """By six holders for three permits, which change in number."""
-    chance = random.Random(seed)
-    sem, everybody = actors.lock("Semaphore", permits=3), [actors.new() for _ in range(6)]
+def test_random_semaphore_calls_match_a_model(actors: Actors, seed: int) -> None:
+    """Six callers compete for initially three permits, and the permit count changes at random."""
+    rng = random.Random(seed)
+    sem, callers = actors.lock("Semaphore", permits=3), [actors.new() for _ in range(6)]
     permits, holders = 3, set()
     for _ in range(100):
-        me = chance.randrange(6)
-        if chance.random() < 0.1:
-            permits = chance.randrange(1, 6)
-            assert everybody[me].do(lambda permits=permits: sem.set_permits(permits)) == permits - len(
-                holders
-            )
+        me = rng.randrange(6)
+        if rng.random() < 0.1:
+            permits = rng.randrange(1, 6)
+            assert callers[me].do(lambda permits=permits: sem.set_permits(permits)) == permits - len(holders)
         elif me in holders:
-            everybody[me].do(sem.release)
+            callers[me].do(sem.release)
             holders.discard(me)
         else:
-            wanted = len(holders) < permits
-            assert everybody[me].do(lambda: sem.acquire(blocking=False)) == wanted
-            if wanted:
+            should_acquire = len(holders) < permits
+            assert callers[me].do(lambda: sem.acquire(blocking=False)) == should_acquire
+            if should_acquire:
                 holders.add(me)
-        assert everybody[me].do(sem.available) == permits - len(holders)
+        assert callers[me].do(sem.available) == permits - len(holders)
     for me in holders:
-        everybody[me].do(sem.release)
+        callers[me].do(sem.release)
 
 
-def test_a_plain_semaphore_counts(anywhere: Actors) -> None:
-    """Nobody knows who has the permits, so anybody gives them back."""
-    sem, one, two = anywhere.latch("PlainSemaphore"), anywhere.new(), anywhere.new()
+def test_plain_semaphore_counts_acquired_and_released_permits(any_server_actors: Actors) -> None:
+    """Plain permits have no owner, so any caller can release them."""
+    sem, one, two = (
+        any_server_actors.latch("PlainSemaphore"),
+        any_server_actors.new(),
+        any_server_actors.new(),
+    )
     assert not one.do(lambda: sem.acquire(blocking=False))
     assert one.do(lambda: sem.set_permits(5))
     assert not one.do(lambda: sem.set_permits(9))
@@ -218,25 +222,25 @@ def test_a_plain_semaphore_counts(anywhere: Actors) -> None:
     assert not waiting.done()
     one.do(sem.release)
     assert waiting.result(5 * SLACK)
-    assert anywhere.ask("GET", "name") == b"0"
+    assert any_server_actors.ask("GET", "name") == b"0"
     with pytest.raises(ValueError, match="permits must be from 1"):
         one.do(lambda: sem.release(0))
     assert repr(sem).startswith("<PlainSemaphore b'name' on ")
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_random_calls_of_a_plain_semaphore_as_in_a_model(actors: Actors, seed: int) -> None:
-    """By four callers. Whoever gives permits back need not be the one who took them."""
-    chance = random.Random(seed)
-    sem, everybody = actors.latch("PlainSemaphore"), [actors.new() for _ in range(4)]
-    everybody[0].do(lambda: sem.set_permits(4))
+def test_random_plain_semaphore_calls_match_a_model(actors: Actors, seed: int) -> None:
+    """There are four callers. A caller may release permits that another caller acquired."""
+    rng = random.Random(seed)
+    sem, callers = actors.latch("PlainSemaphore"), [actors.new() for _ in range(4)]
+    callers[0].do(lambda: sem.set_permits(4))
     free = 4
     for _ in range(100):
-        me, count = chance.choice(everybody), chance.randrange(1, 4)
-        if chance.random() < 0.5:
-            wanted = count <= free
-            assert me.do(lambda count=count: sem.acquire(count, blocking=False)) == wanted
-            free -= count * wanted
+        me, count = rng.choice(callers), rng.randrange(1, 4)
+        if rng.random() < 0.5:
+            should_acquire = count <= free
+            assert me.do(lambda count=count: sem.acquire(count, blocking=False)) == should_acquire
+            free -= count * should_acquire
         elif free < 10:
             free += count
             assert me.do(lambda count=count: sem.release(count)) == free
@@ -245,7 +249,7 @@ def test_random_calls_of_a_plain_semaphore_as_in_a_model(actors: Actors, seed: i
 
 @pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
-def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode, then: Any) -> None:
+def test_lost_reply_leaks_no_plain_semaphore_permits(engine_kind: str, valkey: LocalNode, then: Any) -> None:
     with FaultProxy(valkey) as proxy:
         sem = redbolt.PlainSemaphore(proxy.url, "name", engine=engine_kind, node_timeout=BRIEF)
         sem.set_permits(5)
@@ -266,7 +270,7 @@ def test_a_lost_reply_costs_no_plain_permit(engine_kind: str, valkey: LocalNode,
         assert eventually(settled_permits) == (b"2" if acquired else b"5")
 
 
-def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(
+def test_body_exception_takes_precedence_over_a_plain_semaphore_release_error(
     engine_kind: str, valkey: LocalNode
 ) -> None:
     sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
@@ -278,8 +282,10 @@ def test_an_error_of_the_block_goes_before_that_of_a_plain_semaphore(
     assert "WRONGTYPE" in caught.value.__notes__[0]
 
 
-def test_waiting_without_a_key_costs_little(engine_kind: str, valkey: LocalNode) -> None:
-    """Nobody has said how many permits there are: that is no reason to try again and again."""
+def test_waiting_for_an_uninitialized_plain_semaphore_sends_few_commands(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    """The permit count was never set. The missing key must not cause a busy retry loop."""
     sem = redbolt.PlainSemaphore(valkey.url, "name", engine=engine_kind)
     raw(valkey, "CONFIG", "RESETSTAT")
     assert not sem.acquire(blocking_timeout=0.5)
@@ -287,7 +293,7 @@ def test_waiting_without_a_key_costs_little(engine_kind: str, valkey: LocalNode)
     assert 0 < sum(row["calls"] for name, row in stats.items() if name.startswith("cmdstat_eval")) < 20
 
 
-def test_permits_come_back_after_their_holders_were_evicted(actors: Actors) -> None:
+def test_permits_are_recovered_after_the_holder_set_is_evicted(actors: Actors) -> None:
     sem, one, two = actors.lock("Semaphore", permits=1), actors.new(), actors.new()
     one.do(sem.acquire)
     actors.ask("DEL", "{name}:timeout")
@@ -298,7 +304,7 @@ def test_permits_come_back_after_their_holders_were_evicted(actors: Actors) -> N
     one.do(sem.release)
 
 
-def test_another_limit_on_the_server_is_logged_once(actors: Actors, caplog: Any) -> None:
+def test_permit_count_mismatch_with_the_server_is_logged_once(actors: Actors, caplog: Any) -> None:
     actor, name = actors.new(), f"bank:{actors.api}:{actors.engine_kind}"
     for permits in (10, 2, 2):
         sem = actors.lock("Semaphore", name=name, permits=permits)
@@ -308,17 +314,17 @@ def test_another_limit_on_the_server_is_logged_once(actors: Actors, caplog: Any)
     assert "has 10 permits on the server, so permits=2 has no effect" in message
 
 
-def test_an_idle_counter_expires_on_request(actors: Actors) -> None:
-    sem, everybody = (
+def test_expire_idle_removes_the_counter_after_the_last_release(actors: Actors) -> None:
+    sem, callers = (
         copy.copy(actors.lock("Semaphore", permits=2, expire_idle=True)),
         [actors.new(), actors.new()],
     )
-    for actor in everybody:
+    for actor in callers:
         actor.do(sem.acquire)
-    everybody[0].do(sem.release)
-    assert everybody[0].do(sem.available) == 1
+    callers[0].do(sem.release)
+    assert callers[0].do(sem.available) == 1
     assert actors.ask("GET", "name") == b"1"
-    everybody[1].do(sem.release)
+    callers[1].do(sem.release)
     eventually(lambda: not actors.ask("KEYS", "*"))
     actor.do(lambda: sem.set_permits(1))
     actor.do(sem.acquire)
@@ -326,7 +332,7 @@ def test_an_idle_counter_expires_on_request(actors: Actors) -> None:
     assert actor.do(sem.available) == 1
 
 
-def test_both_errors_of_a_producer_and_its_worker_name_thread_local(actors):
+def test_errors_for_second_acquire_and_release_by_another_caller_suggest_thread_local(actors):
     semaphore, producer, worker = actors.lock("Semaphore", permits=3), actors.new(), actors.new()
     assert producer.do(semaphore.acquire)
     with pytest.raises(LockError, match=r"already holds a permit.*thread_local=False"):
@@ -336,7 +342,7 @@ def test_both_errors_of_a_producer_and_its_worker_name_thread_local(actors):
     producer.do(semaphore.release)
 
 
-def test_a_release_too_many_without_thread_local_does_not_advise_that_option(actors):
+def test_extra_release_error_omits_the_thread_local_hint_if_already_disabled(actors):
     semaphore = actors.lock("Semaphore", permits=3, thread_local=False)
     with pytest.raises(LockNotOwned, match=r"not held by this caller$"):
         actors.new().do(semaphore.release)

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of locks by key."""
+"""Fixtures for the tests of the key-and-token API."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.clients import urls_of
 
 @pytest.fixture(params=STYLES)
 def style(request: pytest.FixtureRequest, actors) -> partial[Locks]:
-    """Each style in turn."""
+    """Each API style: `Locker`, and `RedLock` as a manager."""
     return partial(STYLES[request.param], classes=actors.classes)
 
 
 @pytest.fixture(params=[1, 3, 5])
 def count(request: pytest.FixtureRequest) -> int:
-    """How many nodes."""
+    """The number of nodes."""
     number: int = request.param
     return number
 
@@ -32,5 +32,5 @@ def servers(valkeys: LocalNodes, count: int) -> list[LocalNode]:
 
 @pytest.fixture
 def locks(style, engine_kind: str, servers: list[LocalNode]) -> Locks:
-    """Locks on these servers."""
+    """The key-and-token API on the ``servers`` fixture."""
     return style(urls_of(servers), engine_kind)

@@ -1,4 +1,4 @@
-"""Shared by the tests of locks by key."""
+"""Shared by the tests of the key-and-token API."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from typing import Any, Protocol
 
 import redbolt
 from redbolt.local import LocalNode
-from tests.lock.test_arguments import NO_SECONDS
+from tests.lock.test_arguments import INVALID_DURATIONS
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import NIL
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
 
-LIMIT = 1.0 * SLACK
-"""Seconds that a node may take to answer, where it does."""
-FOREIGN = b"somebody else's"
-NO_COUNTS: list[tuple[Any, type[Exception]]] = [
+NODE_TIMEOUT = 1.0 * SLACK
+"""The node timeout in seconds, for tests in which the nodes reply."""
+FOREIGN_TOKEN = b"somebody else's"
+INVALID_COUNTS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
     (-1, ValueError),
     (True, TypeError),
@@ -25,20 +25,20 @@ NO_COUNTS: list[tuple[Any, type[Exception]]] = [
     ("3", TypeError),
     (None, TypeError),
 ]
-NO_PAUSES: list[tuple[Any, type[Exception]]] = [
-    *(pair for pair in NO_SECONDS if pair[0] != 0 or pair[0] is False),
+INVALID_DELAYS: list[tuple[Any, type[Exception]]] = [
+    *(pair for pair in INVALID_DURATIONS if pair[0] != 0 or pair[0] is False),
     (None, TypeError),
 ]
 
 
 class Locks(Protocol):
-    """Locks by key, in one of the two styles; times are in milliseconds."""
+    """A common interface for both key-and-token API styles. Times are in milliseconds."""
 
-    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None: ...
+    def acquire(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None: ...
 
-    def give_back(self, key: str | bytes, token: str | bytes) -> bool: ...
+    def release(self, key: str | bytes, token: str | bytes) -> bool: ...
 
-    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool: ...
+    def extend(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool: ...
 
 
 class LockerStyle:
@@ -50,20 +50,20 @@ class LockerStyle:
         engine_kind: str | None,
         tries: int = 3,
         delay: float = 0.01,
-        node_timeout: float = LIMIT,
+        node_timeout: float = NODE_TIMEOUT,
         classes: Any = redbolt,
     ) -> None:
         client: Any = urls[0] if len(urls) == 1 else urls
         self.locker = classes.Locker(client, node_timeout=node_timeout, engine=engine_kind)
         self._tries, self._delay = tries, delay
 
-    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
+    def acquire(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
         return self.locker.acquire(key, ttl_ms / 1000, self._tries, self._delay)
 
-    def give_back(self, key: str | bytes, token: str | bytes) -> bool:
+    def release(self, key: str | bytes, token: str | bytes) -> bool:
         return self.locker.release(key, token)
 
-    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
+    def extend(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
         return self.locker.extend(key, token, ttl_ms / 1000)
 
 
@@ -76,29 +76,29 @@ class ManagerStyle:
         engine_kind: str | None,
         tries: int = 3,
         delay: float = 0.01,
-        node_timeout: float = LIMIT,
+        node_timeout: float = NODE_TIMEOUT,
         classes: Any = redbolt,
     ) -> None:
         self.manager = classes.RedLock(
             urls, retry_count=tries, retry_delay=delay, node_timeout=node_timeout, engine=engine_kind
         )
 
-    def take(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
+    def acquire(self, key: str | bytes, ttl_ms: int = 10_000) -> str | None:
         found = self.manager.lock(key, ttl_ms)
         assert found["validity"] is (found["token"] is not None)
         return found["token"]
 
-    def give_back(self, key: str | bytes, token: str | bytes) -> bool:
+    def release(self, key: str | bytes, token: str | bytes) -> bool:
         return self.manager.unlock(key, token)
 
-    def prolong(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
+    def extend(self, key: str | bytes, token: str | bytes, ttl_ms: int) -> bool:
         return self.manager.extend(key, token, ttl_ms)
 
 
 STYLES: dict[str, type[LockerStyle] | type[ManagerStyle]] = {"Locker": LockerStyle, "RedLock": ManagerStyle}
 
 
-def all_answer(servers: Sequence[LocalNode], value: object, *argv: str | bytes | int) -> None:
+def expect_all_reply(servers: Sequence[LocalNode], value: object, *argv: str | bytes | int) -> None:
     """Wait until each server gives this reply. A lock needs only a quorum, so the others may be late."""
     eventually(
         lambda: [raw(server, *argv) for server in servers] == [value] * len(servers),
@@ -107,16 +107,16 @@ def all_answer(servers: Sequence[LocalNode], value: object, *argv: str | bytes |
     )
 
 
-def taken(locks: Locks, servers: Sequence[LocalNode], key: str = "key", ttl_ms: int = 10_000) -> str:
+def acquire_on_all(locks: Locks, servers: Sequence[LocalNode], key: str = "key", ttl_ms: int = 10_000) -> str:
     """Acquire a lock, and wait until all servers have its token."""
-    token = locks.take(key, ttl_ms)
+    token = locks.acquire(key, ttl_ms)
     assert token is not None
-    all_answer(servers, token.encode(), "GET", key)
+    expect_all_reply(servers, token.encode(), "GET", key)
     return token
 
 
-def ttl_is(servers: Sequence[LocalNode], ttl_ms: int, key: str = "key") -> None:
-    """Wait until the key has this TTL on each server. Up to 40 % of it may be over."""
+def expect_ttl(servers: Sequence[LocalNode], ttl_ms: int, key: str = "key") -> None:
+    """Wait until the key has this TTL on each server. Up to 40 % of the TTL may have elapsed."""
 
     def check() -> bool:
         ttls = [raw(server, "PTTL", key) for server in servers]
@@ -130,12 +130,12 @@ def addresses(servers: Sequence[LocalNode]) -> set[str]:
     return {f"127.0.0.1:{server.port}" for server in servers}
 
 
-def tries_of(node: ScriptedNode) -> int:
+def attempt_count(node: ScriptedNode) -> int:
     return len(node.received("SET"))
 
 
-def holding(argv: Argv) -> bytes | None:
-    """A node on which another client holds the key."""
+def reply_as_held(argv: Argv) -> bytes | None:
+    """Reply like a node on which another client holds the key."""
     return {
         b"SET": NIL,
         b"TYPE": b"+string\r\n",

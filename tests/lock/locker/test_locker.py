@@ -13,16 +13,16 @@ import pytest
 from redbolt import Locker, NodesUnavailable, RedLock
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
-    FOREIGN,
-    LIMIT,
+    FOREIGN_TOKEN,
+    NODE_TIMEOUT,
     STYLES,
     Locks,
+    acquire_on_all,
     addresses,
-    all_answer,
-    holding,
-    taken,
-    tries_of,
-    ttl_is,
+    attempt_count,
+    expect_all_reply,
+    expect_ttl,
+    reply_as_held,
 )
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
@@ -32,7 +32,7 @@ from tests.support.scripted import ScriptedNode
 from tests.support.time_checks import check_of_time
 
 
-def ends(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
+def key_states(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
     """Value and expiry time of the key on each server."""
     return [(raw(server, "GET", key), raw(server, "PEXPIRETIME", key)) for server in servers]
 
@@ -46,42 +46,42 @@ def test_a_token_can_be_acquired_extended_and_released(
 ) -> None:
     servers = list(nodes)[:count]
     locks = style(urls_of(servers), engine_kind)
-    token = locks.take("key", 10_000)
+    token = locks.acquire("key", 10_000)
     assert isinstance(token, str)
     assert len(bytes.fromhex(token)) == 16
-    all_answer(servers, token.encode(), "GET", "key")
-    ttl_is(servers, 10_000)
-    assert locks.prolong("key", token, 20_000) is True
-    ttl_is(servers, 20_000)
-    assert locks.give_back("key", token) is True
-    all_answer(servers, 0, "DBSIZE")
+    expect_all_reply(servers, token.encode(), "GET", "key")
+    expect_ttl(servers, 10_000)
+    assert locks.extend("key", token, 20_000) is True
+    expect_ttl(servers, 20_000)
+    assert locks.release("key", token) is True
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 def test_the_key_is_exactly_the_name(locks: Locks, servers: list[LocalNode]) -> None:
     names: list[str | bytes] = ["order:1", "ключ 🔒", b"\xff\x00\r\n", "x" * 65_536, "*"]
     for name in names:
-        token = locks.take(name)
+        token = locks.acquire(name)
         assert token is not None
-        all_answer(servers, [name if isinstance(name, bytes) else name.encode()], "KEYS", "*")
-        assert locks.prolong(name, token, 5_000) is True
-        assert locks.give_back(name, token) is True
-        all_answer(servers, 0, "DBSIZE")
+        expect_all_reply(servers, [name if isinstance(name, bytes) else name.encode()], "KEYS", "*")
+        assert locks.extend(name, token, 5_000) is True
+        assert locks.release(name, token) is True
+        expect_all_reply(servers, 0, "DBSIZE")
 
 
 @each_way
 def test_a_held_key_cannot_be_acquired_by_any_client(
     locks: Locks, servers: list[LocalNode], style, engine_kind, actors: Actors
 ) -> None:
-    token = taken(locks, servers)
-    before = ends(servers)
+    token = acquire_on_all(locks, servers)
+    before = key_states(servers)
     for other in (locks, style(urls_of(servers), engine_kind, tries=1)):
-        assert other.take("key", 60_000) is None
-    assert ends(servers) == before
-    lock = actors.classes.RedLock(urls_of(servers), "key", engine=engine_kind, node_timeout=LIMIT)
+        assert other.acquire("key", 60_000) is None
+    assert key_states(servers) == before
+    lock = actors.classes.RedLock(urls_of(servers), "key", engine=engine_kind, node_timeout=NODE_TIMEOUT)
     assert lock.acquire(blocking=False) is False
-    assert locks.give_back("key", token) is True
+    assert locks.release("key", token) is True
     assert lock.acquire() is True
-    assert locks.take("key") is None
+    assert locks.acquire("key") is None
     lock.release()
 
 
@@ -91,68 +91,68 @@ def test_a_token_may_be_text_or_bytes(locks: Locks, servers: list[LocalNode], as
         token = value.encode() if as_bytes else value
         for server in servers:
             raw(server, "SET", "key", value, "PX", 1000)
-        assert locks.prolong("key", token, 10_000) is True
-        ttl_is(servers, 10_000)
-        assert locks.give_back("key", token) is True
-        all_answer(servers, 0, "DBSIZE")
+        assert locks.extend("key", token, 10_000) is True
+        expect_ttl(servers, 10_000)
+        assert locks.release("key", token) is True
+        expect_all_reply(servers, 0, "DBSIZE")
 
 
-def test_a_token_that_is_no_text(locks: Locks, servers: list[LocalNode]) -> None:
+def test_token_may_be_non_utf8_bytes(locks: Locks, servers: list[LocalNode]) -> None:
     for server in servers:
         raw(server, "SET", "key", b"\xff\xfe", "PX", 1000)
-    assert locks.prolong("key", b"\xff\xfe", 10_000) is True
-    assert locks.give_back("key", b"\xff\xfe") is True
+    assert locks.extend("key", b"\xff\xfe", 10_000) is True
+    assert locks.release("key", b"\xff\xfe") is True
 
 
 @each_way
 def test_a_wrong_token_changes_nothing(locks: Locks, servers: list[LocalNode]) -> None:
-    token = taken(locks, servers)
-    before = ends(servers)
+    token = acquire_on_all(locks, servers)
+    before = key_states(servers)
     for wrong in ("wrong", token + "x", token[:-1], token.upper() + " ", b"\0"):
-        assert locks.give_back("key", wrong) is False
-        assert locks.prolong("key", wrong, 60_000) is False
-        assert locks.prolong("key", wrong, 10) is False
-    assert locks.give_back("another key", token) is False
-    assert locks.prolong("another key", token, 60_000) is False
-    assert locks.take("key") is None  # all connections have executed the earlier commands
-    assert ends(servers) == before
-    all_answer(servers, 1, "DBSIZE")
-    assert locks.give_back("key", token) is True
+        assert locks.release("key", wrong) is False
+        assert locks.extend("key", wrong, 60_000) is False
+        assert locks.extend("key", wrong, 10) is False
+    assert locks.release("another key", token) is False
+    assert locks.extend("another key", token, 60_000) is False
+    assert locks.acquire("key") is None  # all connections have executed the earlier commands
+    assert key_states(servers) == before
+    expect_all_reply(servers, 1, "DBSIZE")
+    assert locks.release("key", token) is True
 
 
 def test_extend_replaces_the_ttl(locks: Locks, servers: list[LocalNode]) -> None:
-    token = taken(locks, servers, ttl_ms=60_000)
+    token = acquire_on_all(locks, servers, ttl_ms=60_000)
     for ttl_ms in (10_000, 10_000, 30_000, 5_000):
-        assert locks.prolong("key", token, ttl_ms) is True
-        ttl_is(servers, ttl_ms)
-        all_answer(servers, token.encode(), "GET", "key")
+        assert locks.extend("key", token, ttl_ms) is True
+        expect_ttl(servers, ttl_ms)
+        expect_all_reply(servers, token.encode(), "GET", "key")
 
 
-def test_nothing_is_revived(locks: Locks, servers: list[LocalNode]) -> None:
+def test_extend_and_release_after_expiry_change_nothing(locks: Locks, servers: list[LocalNode]) -> None:
     """After the key has expired, a late extend or release changes nothing, even if there is a next holder."""
-    token = taken(locks, servers, ttl_ms=60_000)
+    token = acquire_on_all(locks, servers, ttl_ms=60_000)
     for server in servers:
         assert raw(server, "PEXPIRE", "key", 1) == 1
-    all_answer(servers, None, "GET", "key")
-    assert locks.prolong("key", token, 60_000) is False
-    assert locks.give_back("key", token) is False
-    all_answer(servers, 0, "DBSIZE")
-    after = taken(locks, servers)
-    before = ends(servers)
-    assert locks.prolong("key", token, 60_000) is False
-    assert locks.give_back("key", token) is False
-    assert ends(servers) == before
-    assert locks.give_back("key", after) is True
+    expect_all_reply(servers, None, "GET", "key")
+    assert locks.extend("key", token, 60_000) is False
+    assert locks.release("key", token) is False
+    expect_all_reply(servers, 0, "DBSIZE")
+    after = acquire_on_all(locks, servers)
+    before = key_states(servers)
+    assert locks.extend("key", token, 60_000) is False
+    assert locks.release("key", token) is False
+    assert key_states(servers) == before
+    assert locks.release("key", after) is True
 
 
 @each_way
 def test_a_second_release_returns_false(locks: Locks, servers: list[LocalNode]) -> None:
-    token = taken(locks, servers)
-    assert locks.give_back("key", token) is True
+    token = acquire_on_all(locks, servers)
+    assert locks.release("key", token) is True
     for _ in range(3):
-        assert locks.give_back("key", token) is False
-        assert locks.prolong("key", token, 1_000) is False
-    all_answer(servers, 0, "DBSIZE")
+        assert locks.release("key", token) is False
+        assert locks.extend("key", token, 1_000) is False
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 @pytest.mark.timing
@@ -161,9 +161,9 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
 ) -> None:
     for server in servers:
         raw(server, "RPUSH", "key", "a", "b")
-    assert locks.take("key") is None
-    assert locks.give_back("key", "token") is False
-    assert locks.prolong("key", "token", 1_000) is False
+    assert locks.acquire("key") is None
+    assert locks.release("key", "token") is False
+    assert locks.extend("key", "token", 1_000) is False
     assert [raw(server, "LRANGE", "key", 0, -1) for server in servers] == [[b"a", b"b"]] * len(servers)
     assert [raw(server, "PTTL", "key") for server in servers] == [-1] * len(servers)
 
@@ -172,39 +172,42 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
 
 
 @pytest.mark.parametrize(("tries", "delay"), [(1, 60.0), (2, 45.0), (5, 60.0), (3, 0.0)])
-def test_so_many_tries_and_such_pauses(
+def test_acquire_uses_the_configured_attempt_count_and_backoff(
     style, engine_kind: str, count: int, pauses: list[float], tries: int, delay: float
 ) -> None:
-    """There is a pause between two tries, and none after the last one."""
+    """There is a backoff between two attempts, and none after the last attempt."""
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=holding)) for _ in range(count)]
+        nodes = [stack.enter_context(ScriptedNode(answer=reply_as_held)) for _ in range(count)]
         locks = style([node.url for node in nodes], engine_kind, tries, delay)
-        assert locks.take("key") is None
-        eventually(lambda: [tries_of(node) for node in nodes] == [tries] * count)
+        assert locks.acquire("key") is None
+        eventually(lambda: [attempt_count(node) for node in nodes] == [tries] * count)
         assert len(pauses) == (tries - 1 if delay else 0)
-        assert all(delay - SLACK <= pause <= delay for pause in pauses)
+        assert all(delay - SLACK <= backoff <= delay for backoff in pauses)
         tokens = {one.argv[2] for node in nodes for one in node.received("SET")}
-        assert len(tokens) == tries  # each try has its own token, the same for all nodes
+        assert len(tokens) == tries  # each attempt has its own token, the same for all nodes
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("style_name", STYLES)
-def test_by_default_there_are_three_tries(
+def test_acquire_makes_three_attempts_by_default(
     engine_kind: str, pauses: list[float], style_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbolt.retry._random.uniform", lambda low, high: high)
 
-    def take(url: str) -> str | None:
+    def acquire(url: str) -> str | None:
         if style_name == "Locker":
             return Locker(url, engine=engine_kind).acquire("key")
-        return RedLock([url], engine=engine_kind, node_timeout=LIMIT).lock("key", 30_000)["token"]
+        return RedLock([url], engine=engine_kind, node_timeout=NODE_TIMEOUT).lock("key", 30_000)["token"]
 
-    with ScriptedNode(answer=holding) as taken, ScriptedNode(answer=by_name(SET=error("LOADING"))) as unable:
-        assert take(taken.url) is None
+    with (
+        ScriptedNode(answer=reply_as_held) as held_node,
+        ScriptedNode(answer=by_name(SET=error("LOADING"))) as loading_node,
+    ):
+        assert acquire(held_node.url) is None
         with check_of_time():
             with pytest.raises(NodesUnavailable, match="LOADING"):
-                take(unable.url)
-            assert (tries_of(taken), tries_of(unable)) == (3, 3)
+                acquire(loading_node.url)
+            assert (attempt_count(held_node), attempt_count(loading_node)) == (3, 3)
     delay = 0.1 if style_name == "Locker" else 0.2
     assert len(pauses) == 4
     assert max(pauses) <= delay
@@ -212,21 +215,21 @@ def test_by_default_there_are_three_tries(
         assert max(pauses) > delay / 2
 
 
-def test_a_later_try_may_get_it(style, engine_kind: str, count: int, pauses: list[float]) -> None:
-    """The token of the successful try is returned."""
+def test_acquire_can_succeed_on_a_retry(style, engine_kind: str, count: int, pauses: list[float]) -> None:
+    """The token of the successful attempt is returned."""
     with ExitStack() as stack:
         replies = [iter([NIL, NIL, OK]) for _ in range(count)]
         nodes = [
             stack.enter_context(
                 ScriptedNode(
-                    answer=lambda argv, left=left: next(left) if argv[0] == b"SET" else holding(argv)
+                    answer=lambda argv, left=left: next(left) if argv[0] == b"SET" else reply_as_held(argv)
                 )
             )
             for left in replies
         ]
-        token = style([node.url for node in nodes], engine_kind, 3, 10.0).take("key")
+        token = style([node.url for node in nodes], engine_kind, 3, 10.0).acquire("key")
         assert token is not None
-        eventually(lambda: [tries_of(node) for node in nodes] == [3] * count)
+        eventually(lambda: [attempt_count(node) for node in nodes] == [3] * count)
         assert {node.received("SET")[-1].argv[2] for node in nodes} == {token.encode()}
         assert len(pauses) == 2
 
@@ -239,53 +242,55 @@ def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
     servers = list(valkeys)
     holders, free = servers[:foreign], servers[foreign:]
     locks = style(urls_of(servers), engine_kind, tries=3, delay=0.001)
-    assert locks.give_back("warm up", "token") is False
+    assert locks.release("warm up", "token") is False
     for server in holders:
-        raw(server, "SET", "key", FOREIGN, "PX", 60_000)
-    before = ends(holders)
+        raw(server, "SET", "key", FOREIGN_TOKEN, "PX", 60_000)
+    before = key_states(holders)
     if foreign == 3:
-        assert locks.take("key") is None
+        assert locks.acquire("key") is None
     else:
         free[-1].kill()
         free = free[:-1]
         with pytest.raises(NodesUnavailable, match="the lock is taken on 2, and a quorum needs 3") as caught:
-            locks.take("key")
+            locks.acquire("key")
         assert set(caught.value.causes) == addresses(servers[-1:])
-    all_answer(free, 0, "DBSIZE")
-    assert ends(holders) == before
+    expect_all_reply(free, 0, "DBSIZE")
+    assert key_states(holders) == before
 
 
 # ---- threads ----
 
 
-def test_threads_share_one_object_for_one_key(style, engine_kind: str, servers: list[LocalNode]) -> None:
+def test_threads_sharing_one_locker_exclude_each_other(
+    style, engine_kind: str, servers: list[LocalNode]
+) -> None:
     locks = style(urls_of(servers), engine_kind, tries=1_000_000, delay=0.002)
     total, inside = 0, 0
-    crowds: list[int] = []
+    holder_counts: list[int] = []
 
     def work() -> None:
         nonlocal total, inside
         for _ in range(6):
-            token = locks.take("key", 60_000)
+            token = locks.acquire("key", 60_000)
             assert token is not None
             inside += 1
             before = total
             raw(servers[0], "PING")  # other threads can run during this request
-            crowds.append(inside)
+            holder_counts.append(inside)
             total = before + 1
             inside -= 1
-            assert locks.give_back("key", token) is True
+            assert locks.release("key", token) is True
 
     for thread in [InBackground(work) for _ in range(8)]:
         thread.result(60)
     assert total == 48
-    assert set(crowds) == {1}
-    all_answer(servers, 0, "DBSIZE")
+    assert set(holder_counts) == {1}
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 @each_way
 def test_a_thread_can_release_a_token_that_another_thread_acquired(locks: Locks) -> None:
-    token = InBackground(lambda: locks.take("key")).result()
+    token = InBackground(lambda: locks.acquire("key")).result()
     assert token is not None
-    assert InBackground(lambda: locks.prolong("key", token, 20_000)).result() is True
-    assert locks.give_back("key", token) is True
+    assert InBackground(lambda: locks.extend("key", token, 20_000)).result() is True
+    assert locks.release("key", token) is True

@@ -15,13 +15,13 @@ from redbolt import Locker, NodesUnavailable
 from redbolt._engine.contract import PROBE_TOKEN
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
-    LIMIT,
-    NO_COUNTS,
-    NO_PAUSES,
+    INVALID_COUNTS,
+    INVALID_DELAYS,
+    NODE_TIMEOUT,
     LockerStyle,
-    all_answer,
+    expect_all_reply,
 )
-from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
+from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
 from tests.support.actors import Actors, each_way
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
@@ -31,7 +31,7 @@ from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.time_checks import check_of_time
 
-NO_TOKENS: list[tuple[Any, type[Exception]]] = [
+INVALID_TOKENS: list[tuple[Any, type[Exception]]] = [
     ("", ValueError),
     (b"", ValueError),
     ("\ud800", ValueError),
@@ -48,104 +48,104 @@ NO_TOKENS: list[tuple[Any, type[Exception]]] = [
 
 
 @each_way
-def test_a_key_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+def test_invalid_key_is_rejected(style, engine_kind: str, silent: ScriptedNode) -> None:
     locks = style([silent.url], engine_kind)
-    for name, error_type in NO_NAMES:
-        for verb in (
-            lambda name: locks.take(name),
-            lambda name: locks.give_back(name, "token"),
+    for name, error_type in INVALID_NAMES:
+        for operation in (
+            lambda name: locks.acquire(name),
+            lambda name: locks.release(name, "token"),
         ):
-            assert "name" in refused(error_type, verb, name)
+            assert "name" in error_message(error_type, operation, name)
         if isinstance(locks, LockerStyle) or isinstance(
             name, (str, bytes)
-        ):  # else it is an argument of Lock.extend
-            assert "name" in refused(error_type, locks.prolong, name, "token", 1_000)
+        ):  # RedLock passes other types on to Lock.extend
+            assert "name" in error_message(error_type, locks.extend, name, "token", 1_000)
 
 
 @each_way
-def test_a_token_that_is_none(style, engine_kind: str, silent: ScriptedNode) -> None:
+def test_invalid_token_is_rejected(style, engine_kind: str, silent: ScriptedNode) -> None:
     locks = style([silent.url], engine_kind)
-    for token, error_type in NO_TOKENS:
-        assert "token" in refused(error_type, locks.give_back, "key", token)
-        assert "token" in refused(error_type, locks.prolong, "key", token, 1_000)
+    for token, error_type in INVALID_TOKENS:
+        assert "token" in error_message(error_type, locks.release, "key", token)
+        assert "token" in error_message(error_type, locks.extend, "key", token, 1_000)
 
 
 @each_way
-def test_a_length_of_time_that_is_none(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
+def test_invalid_duration_is_rejected(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
     locker = actors.classes.Locker(silent.url, engine=engine_kind)
-    for value, error_type in NO_SECONDS:
-        assert "timeout" in refused(error_type, locker.acquire, "key", value)
-        assert "timeout" in refused(error_type, locker.acquire, "key", timeout=value)
-        assert "seconds" in refused(error_type, locker.extend, "key", "token", value)
-        assert "node_timeout" in refused(
+    for value, error_type in INVALID_DURATIONS:
+        assert "timeout" in error_message(error_type, locker.acquire, "key", value)
+        assert "timeout" in error_message(error_type, locker.acquire, "key", timeout=value)
+        assert "seconds" in error_message(error_type, locker.extend, "key", "token", value)
+        assert "node_timeout" in error_message(
             error_type, Locker, silent.url, node_timeout=value, engine=engine_kind
         )
-    nothing: Any
-    for nothing in (None, {}):
-        refused(TypeError, locker.acquire, "key", nothing)
-        refused(TypeError, locker.extend, "key", "token", nothing)
+    non_number: Any
+    for non_number in (None, {}):
+        error_message(TypeError, locker.acquire, "key", non_number)
+        error_message(TypeError, locker.extend, "key", "token", non_number)
     for short in (0.001, 0.002, 1e-9):
-        assert "no validity" in refused(ValueError, locker.acquire, "key", short)
-        assert "no validity" in refused(ValueError, locker.extend, "key", "token", short)
+        assert "no validity" in error_message(ValueError, locker.acquire, "key", short)
+        assert "no validity" in error_message(ValueError, locker.extend, "key", "token", short)
 
 
 @each_way
-def test_numbers_of_tries_and_pauses_that_are_none(
+def test_invalid_retry_times_and_retry_delay_are_rejected(
     engine_kind: str, actors: Actors, silent: ScriptedNode
 ) -> None:
     locker = actors.classes.Locker(silent.url, engine=engine_kind)
     value: Any
     error_type: type[Exception]
-    for value, error_type in NO_COUNTS:
-        assert "retry_times" in refused(error_type, locker.acquire, "key", 10, value)
-        assert "retry_times" in refused(error_type, locker.acquire, "key", retry_times=value)
-    for value, error_type in NO_PAUSES:
-        assert "retry_delay" in refused(error_type, locker.acquire, "key", 10, 3, value)
-        assert "retry_delay" in refused(error_type, locker.acquire, "key", retry_delay=value)
+    for value, error_type in INVALID_COUNTS:
+        assert "retry_times" in error_message(error_type, locker.acquire, "key", 10, value)
+        assert "retry_times" in error_message(error_type, locker.acquire, "key", retry_times=value)
+    for value, error_type in INVALID_DELAYS:
+        assert "retry_delay" in error_message(error_type, locker.acquire, "key", 10, 3, value)
+        assert "retry_delay" in error_message(error_type, locker.acquire, "key", retry_delay=value)
 
 
-def test_arguments_of_the_constructor_that_are_none(silent: ScriptedNode) -> None:
+def test_invalid_locker_constructor_arguments_are_rejected(silent: ScriptedNode) -> None:
     url = silent.url
     prefix: Any
     for prefix in (None, 1, ["x"]):
-        assert "prefix" in refused(TypeError, Locker, url, prefix=prefix)
-    assert "prefix" in refused(ValueError, Locker, url, prefix="\ud800")
-    refused(ValueError, Locker, url, prefix="x" * 65_536)
-    refused(ValueError, Locker, url, engine="fast")
+        assert "prefix" in error_message(TypeError, Locker, url, prefix=prefix)
+    assert "prefix" in error_message(ValueError, Locker, url, prefix="\ud800")
+    error_message(ValueError, Locker, url, prefix="x" * 65_536)
+    error_message(ValueError, Locker, url, engine="fast")
     client: Any
     for client in (None, 6379, url.encode(), [None], [6379], [[url]], object()):
-        refused(TypeError, Locker, client)
-    assert "at least one server" in refused(ValueError, Locker, [])
-    assert "the same server is listed twice" in refused(ValueError, Locker, [url, url])
-    refused(ValueError, Locker, "http://127.0.0.1")
+        error_message(TypeError, Locker, client)
+    assert "at least one server" in error_message(ValueError, Locker, [])
+    assert "the same server is listed twice" in error_message(ValueError, Locker, [url, url])
+    error_message(ValueError, Locker, "http://127.0.0.1")
 
 
-def test_a_prefix_and_a_key_that_are_too_long_together(engine_kind: str, silent: ScriptedNode) -> None:
+def test_prefix_plus_key_over_the_length_limit_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     locker = Locker(silent.url, prefix="x" * 40_000, engine=engine_kind)
-    for verb in (
+    for operation in (
         lambda key: locker.acquire(key),
         lambda key: locker.release(key, "token"),
         lambda key: locker.extend(key, "token", 1),
     ):
-        assert "prefix and name" in refused(ValueError, verb, "x" * 40_000)
+        assert "prefix and name" in error_message(ValueError, operation, "x" * 40_000)
 
 
-def test_there_are_no_further_arguments(engine_kind: str, silent: ScriptedNode) -> None:
+def test_missing_or_extra_locker_arguments_raise_type_error(engine_kind: str, silent: ScriptedNode) -> None:
     locker: Any = Locker(silent.url, engine=engine_kind)
-    refused(TypeError, locker.acquire)
-    refused(TypeError, locker.acquire, "key", 30, 3, 0.1, True)
-    refused(TypeError, locker.acquire, "key", ttl=30)
-    refused(TypeError, locker.release, "key")
-    refused(TypeError, locker.extend, "key", "token")
-    refused(TypeError, Locker, silent.url, "prefix")
+    error_message(TypeError, locker.acquire)
+    error_message(TypeError, locker.acquire, "key", 30, 3, 0.1, True)
+    error_message(TypeError, locker.acquire, "key", ttl=30)
+    error_message(TypeError, locker.release, "key")
+    error_message(TypeError, locker.extend, "key", "token")
+    error_message(TypeError, Locker, silent.url, "prefix")
 
 
 # ---- the arguments of Locker ----
 
 
-def test_the_documented_defaults() -> None:
-    def defaults(verb: Callable[..., object]) -> dict[str, object]:
-        found = inspect.signature(verb).parameters.values()
+def test_locker_defaults_match_the_documentation() -> None:
+    def defaults(operation: Callable[..., object]) -> dict[str, object]:
+        found = inspect.signature(operation).parameters.values()
         return {one.name: one.default for one in found if one.default is not one.empty}
 
     assert defaults(Locker.acquire) == {
@@ -155,15 +155,15 @@ def test_the_documented_defaults() -> None:
         "blocking_timeout": None,
     }
     assert defaults(Locker.release) == defaults(Locker.extend) == {}
-    of_all = {"prefix": "", "node_timeout": None, "engine": None, "restart_grace": None}
-    assert defaults(Locker.__init__) == of_all
+    constructor_defaults = {"prefix": "", "node_timeout": None, "engine": None, "restart_grace": None}
+    assert defaults(Locker.__init__) == constructor_defaults
 
 
-def test_client_may_be_anything_that_names_a_node(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_locker_accepts_a_url_node_or_client(engine_kind: str, valkeys: LocalNodes) -> None:
     first, *others = valkeys
     with redis.Redis.from_url(first.url) as client:
         for one in (first.url, redbolt.Node.from_url(first.url), client, [first.url], (client,)):
-            locker = Locker(one, node_timeout=LIMIT, engine=engine_kind)
+            locker = Locker(one, node_timeout=NODE_TIMEOUT, engine=engine_kind)
             assert [node.address for node in locker.nodes] == [f"127.0.0.1:{first.port}"]
             token = locker.acquire("key")
             assert token is not None
@@ -181,17 +181,17 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
         (url for url in urls_of(servers)),
         [servers[0].url, redbolt.Node.from_url(servers[1].url), redis.Redis.from_url(servers[2].url)],
     ):
-        locker = Locker(many, node_timeout=LIMIT, engine=engine_kind)
+        locker = Locker(many, node_timeout=NODE_TIMEOUT, engine=engine_kind)
         assert [node.port for node in locker.nodes] == [server.port for server in servers]
         token = locker.acquire("key")
         assert token is not None
-        all_answer(servers, token.encode(), "GET", "key")
+        expect_all_reply(servers, token.encode(), "GET", "key")
         assert locker.release("key", token) is True
-        all_answer(servers, 0, "DBSIZE")
+        expect_all_reply(servers, 0, "DBSIZE")
 
 
 @each_way
-def test_prefix_stands_before_every_key(engine_kind: str, actors: Actors, valkey: LocalNode) -> None:
+def test_prefix_is_prepended_to_every_key(engine_kind: str, actors: Actors, valkey: LocalNode) -> None:
     for prefix in ("locks:", b"\xff:"):
         locker = actors.classes.Locker(valkey.url, prefix=prefix, engine=engine_kind)
         token = locker.acquire("key")
@@ -205,35 +205,35 @@ def test_prefix_stands_before_every_key(engine_kind: str, actors: Actors, valkey
         assert raw(valkey, "DBSIZE") == 0
 
 
-@pytest.mark.parametrize("limit", [0.05, 0.3])
+@pytest.mark.parametrize("node_timeout", [0.05, 0.3])
 def test_node_timeout_bounds_how_long_a_node_is_waited_for(
-    engine_kind: str, valkey: LocalNode, limit: float
+    engine_kind: str, valkey: LocalNode, node_timeout: float
 ) -> None:
-    locker = Locker(valkey.url, node_timeout=limit, engine=engine_kind)
+    locker = Locker(valkey.url, node_timeout=node_timeout, engine=engine_kind)
     with paused(valkey):
         started = time.monotonic()
-        with pytest.raises(NodesUnavailable, match=f"within {limit * 1000:.0f} ms"):
+        with pytest.raises(NodesUnavailable, match=f"within {node_timeout * 1000:.0f} ms"):
             locker.acquire("key", retry_times=1)
-        assert limit <= time.monotonic() - started < limit + 3 * SLACK
+        assert node_timeout <= time.monotonic() - started < node_timeout + 3 * SLACK
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    ("query", "several", "told"),
+    ("query", "as_list", "expected_ms"),
     [("", False, "1000"), ("?socket_timeout=0.1", False, "100"), ("?socket_timeout=0.1", True, "1000")],
 )
-def test_node_timeout_is_by_default_that_of_lock_and_redlock(
-    engine_kind: str, valkey: LocalNode, clock, query: str, several: bool, told: str
+def test_default_node_timeout_matches_lock_and_redlock(
+    engine_kind: str, valkey: LocalNode, clock, query: str, as_list: bool, expected_ms: str
 ) -> None:
     with FaultProxy(valkey) as proxy:
         proxy.hold()
         url = f"{proxy.url}{query}"
         waiting = InBackground(
-            lambda: Locker([url] if several else url, engine=engine_kind).acquire("key", 30, 1)
+            lambda: Locker([url] if as_list else url, engine=engine_kind).acquire("key", 30, 1)
         )
         eventually(lambda: proxy.bytes_up > 0 or not waiting.is_alive())
         clock(5)
-        with check_of_time(), pytest.raises(NodesUnavailable, match=f"within {told} ms"):
+        with check_of_time(), pytest.raises(NodesUnavailable, match=f"within {expected_ms} ms"):
             waiting.result()
         proxy.heal()
         redbolt.close()
@@ -258,6 +258,6 @@ def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
     assert sent[4][2:] == (b"1", b"key", b"token", b"5000")
 
 
-def test_a_repr_names_the_nodes_and_no_secret(silent: ScriptedNode) -> None:
+def test_repr_shows_the_nodes_but_no_password(silent: ScriptedNode) -> None:
     text = repr(Locker(silent.url.replace("//", "//ann:s3cret@")))
     assert text == f"<Locker on 127.0.0.1:{silent.port}>"

@@ -1,4 +1,4 @@
-"""Locks by key with unreachable nodes and interrupts."""
+"""The key-and-token API with unreachable nodes and interrupts."""
 
 from __future__ import annotations
 
@@ -13,8 +13,15 @@ import pytest
 
 from redbolt import NodesUnavailable, ReleaseUnconfirmed, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import FOREIGN, Locks, addresses, all_answer, taken, ttl_is
-from tests.lock.test_interrupts import Instruction, Interrupt, interrupted, no_token_is_left
+from tests.lock.locker.helpers import (
+    FOREIGN_TOKEN,
+    Locks,
+    acquire_on_all,
+    addresses,
+    expect_all_reply,
+    expect_ttl,
+)
+from tests.lock.test_interrupts import Instruction, Interrupt, expect_no_tokens, run_with_interrupt
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
@@ -27,23 +34,25 @@ from tests.support.steps import Argv
 # ---- unreachable nodes ----
 
 
-def test_without_a_minority_everything_works(style, engine_kind: str, valkeys: LocalNodes) -> None:
+def test_all_operations_work_with_a_minority_of_nodes_down(
+    style, engine_kind: str, valkeys: LocalNodes
+) -> None:
     for how in ("kill", "pause"):
         for count, bad in ((3, 1), (5, 2)):
             servers = list(valkeys)[:count]
             locks = style(urls_of(servers), engine_kind)
-            assert locks.give_back("warm up", "token") is False
+            assert locks.release("warm up", "token") is False
             for server in servers[:bad]:
                 getattr(server, how)()
-            token = locks.take("key")
+            token = locks.acquire("key")
             assert token is not None
-            assert locks.take("key") is None
-            assert locks.prolong("key", token, 20_000) is True
-            assert locks.prolong("key", "wrong", 20_000) is False
-            assert locks.give_back("key", "wrong") is False
-            ttl_is(servers[bad:], 20_000)
-            assert locks.give_back("key", token) is True
-            all_answer(servers[bad:], 0, "DBSIZE")
+            assert locks.acquire("key") is None
+            assert locks.extend("key", token, 20_000) is True
+            assert locks.extend("key", "wrong", 20_000) is False
+            assert locks.release("key", "wrong") is False
+            expect_ttl(servers[bad:], 20_000)
+            assert locks.release("key", token) is True
+            expect_all_reply(servers[bad:], 0, "DBSIZE")
             for server in servers[:bad]:
                 if how == "kill":
                     server.start(empty=True)
@@ -55,25 +64,26 @@ def test_without_a_minority_everything_works(style, engine_kind: str, valkeys: L
 def test_each_call_raises_an_error_without_a_majority(
     style, actors: Actors, engine_kind: str, servers: list[LocalNode], pauses: list[float]
 ) -> None:
-    delay = 5 if actors.api == "threads" else 0.01  # a recorded pause takes no time, a short one may be over
+    # A recorded backoff is instant; a short one may be skipped.
+    delay = 5 if actors.api == "threads" else 0.01
     locks = style(urls_of(servers), engine_kind, tries=3, delay=delay)
-    token = taken(locks, servers)
+    token = acquire_on_all(locks, servers)
     bad = len(servers) // 2 + 1
     for server in servers[:bad]:
         server.kill()
     cause = "the server is unavailable" if bad == 1 else f"a quorum needs {bad}"
     with pytest.raises(NodesUnavailable, match=f"cannot acquire .*{cause}") as caught:
-        locks.take("another key")
+        locks.acquire("another key")
     assert set(caught.value.causes) == addresses(servers[:bad])
-    if actors.api == "threads":  # the pauses of tasks are not recorded
+    if actors.api == "threads":  # backoffs in tasks are not recorded
         assert len(pauses) == 2  # there were three tries
     with pytest.raises(NodesUnavailable, match="cannot extend") as caught:
-        locks.prolong("key", token, 20_000)
+        locks.extend("key", token, 20_000)
     assert set(caught.value.causes) == addresses(servers[:bad])
     with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as unconfirmed:
-        locks.give_back("key", token)
+        locks.release("key", token)
     assert set(unconfirmed.value.causes) == addresses(servers[:bad])
-    all_answer(servers[bad:], 0, "DBSIZE")
+    expect_all_reply(servers[bad:], 0, "DBSIZE")
 
 
 @each_way
@@ -82,42 +92,42 @@ def test_an_authentication_error_is_raised_without_a_retry(
 ) -> None:
     urls = [url.replace("//", "//ann:s3cret@") for url in urls_of(servers)]
     locks = style(urls, engine_kind, tries=3, delay=5.0)
-    for verb in (
-        lambda: locks.take("key"),
-        lambda: locks.prolong("key", "token", 1_000),
+    for operation in (
+        lambda: locks.acquire("key"),
+        lambda: locks.extend("key", "token", 1_000),
     ):
         with pytest.raises(SetupError) as caught:
-            verb()
+            operation()
         assert set(caught.value.causes) <= addresses(servers)
         assert len(caught.value.causes) > len(servers) // 2
         assert "s3cret" not in str(caught.value)
     assert pauses == []  # there was no second try
     with pytest.raises(ReleaseUnconfirmed):
-        locks.give_back("key", "token")
-    all_answer(servers, 0, "DBSIZE")
+        locks.release("key", "token")
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
-def test_an_unconfirmed_release_can_be_repeated(style, engine_kind: str, servers: list[LocalNode]) -> None:
-    limit = 0.1 * SLACK
-    locks = style(urls_of(servers), engine_kind, node_timeout=limit)
-    token = taken(style(urls_of(servers), engine_kind), servers)
+def test_unconfirmed_release_can_be_retried(style, engine_kind: str, servers: list[LocalNode]) -> None:
+    node_timeout = 0.1 * SLACK
+    locks = style(urls_of(servers), engine_kind, node_timeout=node_timeout)
+    token = acquire_on_all(style(urls_of(servers), engine_kind), servers)
     with paused(*servers):
         started = time.monotonic()
         with pytest.raises(ReleaseUnconfirmed, match="can be tried again") as caught:
-            locks.give_back("key", token)
-        assert limit <= time.monotonic() - started < limit + 3 * SLACK
+            locks.release("key", token)
+        assert node_timeout <= time.monotonic() - started < node_timeout + 3 * SLACK
         assert set(caught.value.causes) == addresses(servers)
 
-    def again() -> bool:
+    def retry_release() -> bool:
         try:
-            locks.give_back("key", token)  # False is fine, too: the first call may have been executed
+            locks.release("key", token)  # False is fine, too: the first call may have been executed
         except ReleaseUnconfirmed as error:
             raise AssertionError(error) from error
         return True
 
-    eventually(again, 3, "it is confirmed")
-    all_answer(servers, 0, "DBSIZE")
-    assert locks.give_back("key", token) is False
+    eventually(retry_release, 3, "it is confirmed")
+    expect_all_reply(servers, 0, "DBSIZE")
+    assert locks.release("key", token) is False
 
 
 @pytest.mark.timing
@@ -125,12 +135,12 @@ def test_an_acquire_without_a_reply_is_undone_when_the_server_resumes(
     style, engine_kind: str, servers: list[LocalNode]
 ) -> None:
     locks = style(urls_of(servers), engine_kind, tries=1, node_timeout=0.05 * SLACK)
-    assert style(urls_of(servers), engine_kind).give_back("warm up", "token") is False
+    assert style(urls_of(servers), engine_kind).release("warm up", "token") is False
     with paused(*servers), pytest.raises(NodesUnavailable):
-        locks.take("key", 60_000)
+        locks.acquire("key", 60_000)
     for server in servers:
         eventually(lambda server=server: raw(server, "PING"))  # type: ignore[misc]
-    all_answer(servers, 0, "DBSIZE")
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 @pytest.mark.parametrize("gone", [2, 3])
@@ -139,48 +149,48 @@ def test_extend_fails_after_a_majority_of_nodes_lost_the_key(
 ) -> None:
     servers = list(valkeys)
     locks = style(urls_of(servers), engine_kind)
-    token = taken(locks, servers)
+    token = acquire_on_all(locks, servers)
     for server in servers[:gone]:
         raw(server, "DEL", "key")
-    assert locks.prolong("key", token, 60_000) is (gone == 2)
+    assert locks.extend("key", token, 60_000) is (gone == 2)
     if gone == 2:
-        ttl_is(servers, 60_000)
-        assert locks.give_back("key", token) is True
-    all_answer(servers, 0, "DBSIZE")
+        expect_ttl(servers, 60_000)
+        assert locks.release("key", token) is True
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_kind: str, clock) -> None:
-    def late(argv: Argv) -> bytes:
+    def reply_late(argv: Argv) -> bytes:
         clock(2)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=late, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_name(SET=reply_late, EVAL=b":1\r\n")) as node:
         locks = style([node.url], engine_kind, node_timeout=60.0)
         for _ in range(2):
-            locks.prolong(WARM_UP_KEY.decode(), "token", 1_000)
-        assert locks.prolong("key", "token", 1_000) is False
+            locks.extend(WARM_UP_KEY.decode(), "token", 1_000)
+        assert locks.extend("key", "token", 1_000) is False
         eventually(lambda: node.received("EVAL"), what="it is taken back")
         assert node.received("EVAL")[0].argv[2:] == (b"1", b"key", b"token")
-        assert locks.prolong("key", "token", 3_000) is True
+        assert locks.extend("key", "token", 3_000) is True
         assert len(node.received("EVAL")) == 1
 
 
 # ---- interrupts ----
 
 
-def places_of(
-    prepare: Callable[[str], Any], verb: Callable[[str, Any], object], most: int
+def interrupt_points(
+    prepare: Callable[[str], Any], operation: Callable[[str, Any], object], max_engine_points: int
 ) -> list[Instruction]:
-    """All places that the second call reaches, but at most ``most`` of those inside the pure engine."""
+    """Return the instructions that the second call executes, sampling those inside the pure engine."""
     for number in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         key = f"first {number}"
         prepared = prepare(key)
-        with Interrupt() as nowhere:
-            verb(key, prepared)
-    inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
+        with Interrupt() as dry_run:
+            operation(key, prepared)
+    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
     assert len(outside) > 5
-    return outside + random.sample(inside, min(most, len(inside)))
+    return outside + random.sample(inside, min(max_engine_points, len(inside)))
 
 
 @pytest.mark.slow
@@ -196,55 +206,55 @@ def test_an_interrupted_acquire_leaves_no_token(
     def prepare(key: str) -> None:
         if waiting:
             for server in servers:
-                raw(server, "SET", key, FOREIGN, "PX", 3)
+                raw(server, "SET", key, FOREIGN_TOKEN, "PX", 3)
 
-    def take(key: str, _: object = None) -> None:
-        tokens.append((key, locks.take(key)))
+    def acquire(key: str, _: object = None) -> None:
+        tokens.append((key, locks.acquire(key)))
 
     count = 0
-    for number, at in enumerate(places_of(prepare, take, 60)):
+    for number, at in enumerate(interrupt_points(prepare, acquire, 60)):
         key = f"key {number}"
         prepare(key)
-        count += interrupted(at, lambda key=key: take(key))  # type: ignore[misc]
-        give_all_back(locks, tokens)
+        count += run_with_interrupt(at, lambda key=key: acquire(key))  # type: ignore[misc]
+        release_all(locks, tokens)
     assert count > 5
-    no_token_is_left(urls)
+    expect_no_tokens(urls)
 
 
-def give_all_back(locks: Locks, tokens: list[tuple[str, str | None]]) -> None:
+def release_all(locks: Locks, tokens: list[tuple[str, str | None]]) -> None:
     while tokens:
         key, token = tokens.pop()
         assert token is not None
-        assert locks.give_back(key, token) is True
+        assert locks.release(key, token) is True
 
 
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
-@pytest.mark.parametrize("verb", ["give_back", "prolong"])
-def test_an_interrupt_at_each_place_of_the_other_verbs(
-    style, engine_kind: str, servers: list[LocalNode], verb: str
+@pytest.mark.parametrize("operation", ["release", "extend"])
+def test_interrupted_release_or_extend_leaves_the_lock_releasable(
+    style, engine_kind: str, servers: list[LocalNode], operation: str
 ) -> None:
     """A release after the interrupt deletes the key."""
     urls = urls_of(servers)
     locks = style(urls, engine_kind)
 
     def prepare(key: str) -> str:
-        token = locks.take(key)
+        token = locks.acquire(key)
         assert token is not None
         return token
 
     def call(key: str, token: str) -> object:
-        return locks.give_back(key, token) if verb == "give_back" else locks.prolong(key, token, 20_000)
+        return locks.release(key, token) if operation == "release" else locks.extend(key, token, 20_000)
 
-    if verb == "prolong":
+    if operation == "extend":
         call("warm up", prepare("warm up"))
-    tokens = [(f"key {number}", at) for number, at in enumerate(places_of(prepare, call, 40))]
+    tokens = [(f"key {number}", at) for number, at in enumerate(interrupt_points(prepare, call, 40))]
     for key, at in tokens:
         token = prepare(key)
-        interrupted(at, lambda key=key, token=token: call(key, token))  # type: ignore[misc]
-        locks.give_back(key, token)
+        run_with_interrupt(at, lambda key=key, token=token: call(key, token))  # type: ignore[misc]
+        locks.release(key, token)
     for server in servers:
         raw(server, "DEL", "first 0", "first 1", "warm up")
-    no_token_is_left(urls)
+    expect_no_tokens(urls)
 
 
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
@@ -253,29 +263,30 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
     style, engine_kind: str, servers: list[LocalNode], how: str
 ) -> None:
     locks = style(urls_of(servers), engine_kind, tries=1_000_000, delay=60.0, node_timeout=30.0)
-    assert locks.give_back("warm up", "token") is False
-    struck = 0.0
+    assert locks.release("warm up", "token") is False
+    interrupted_at = 0.0
 
-    def strike(*_: object) -> None:
-        nonlocal struck
-        struck = time.monotonic()
+    def raise_interrupt(*_: object) -> None:
+        nonlocal interrupted_at
+        interrupted_at = time.monotonic()
         raise Interrupted
 
-    before = signal.signal(signal.SIGALRM, strike)
+    before = signal.signal(signal.SIGALRM, raise_interrupt)
     try:
         with ExitStack() as stack:
             if how == "silent":
                 stack.enter_context(paused(*servers))
             else:
                 for server in servers:
-                    raw(server, "SET", "key", FOREIGN, "PX", 60_000)
+                    raw(server, "SET", "key", FOREIGN_TOKEN, "PX", 60_000)
             signal.setitimer(signal.ITIMER_REAL, 0.03)
             with pytest.raises(Interrupted):
-                locks.take("key", 60_000)
-            assert time.monotonic() - struck < 5 * SLACK  # not the pause of 60 s, or the node timeout of 30 s
+                locks.acquire("key", 60_000)
+            # Well before the 60 s backoff or the 30 s node timeout ends.
+            assert time.monotonic() - interrupted_at < 5 * SLACK
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     for server in servers:
         eventually(lambda server=server: raw(server, "PING"))  # type: ignore[misc]
-    all_answer(servers, FOREIGN if how == "taken" else None, "GET", "key")
+    expect_all_reply(servers, FOREIGN_TOKEN if how == "taken" else None, "GET", "key")

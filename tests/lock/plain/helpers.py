@@ -12,12 +12,12 @@ from redbolt import NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 
-E = 0.15 * SLACK
-"""How late a thread may be scheduled."""
+SCHEDULING_DELAY = 0.15 * SLACK
+"""The longest time in seconds that a runnable thread may wait to be scheduled."""
 
 
 @dataclass
-class Place:
+class LockServers:
     """The servers of a lock: one for a Lock, several for a RedLock."""
 
     nodes: Sequence[LocalNode]
@@ -36,7 +36,7 @@ class Place:
         """The reply of each server to a command."""
         return [raw(node, *argv) for node in self.nodes]
 
-    def all(self, value: object, *argv: str | bytes | int) -> None:
+    def expect_reply(self, value: object, *argv: str | bytes | int) -> None:
         """Wait until each server gives this reply to a command.
 
         A RedLock returns when a quorum has replied, so the other servers may be late.
@@ -51,36 +51,36 @@ class Place:
         """
         return int(raw(self.nodes[0], "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
 
-    def key_is(self, value: bytes | None, key: str = "name") -> None:
+    def expect_value(self, value: bytes | None, key: str = "name") -> None:
         """Check the value of the key on all servers."""
-        self.all(value, "GET", key)
+        self.expect_reply(value, "GET", key)
 
     def token(self, lock: redbolt.Lock) -> bytes:
         """The token of the lock's lease, which all servers have."""
         assert lock.lease is not None
-        self.key_is(lock.lease.token, lock.lease.key.decode())
+        self.expect_value(lock.lease.token, lock.lease.key.decode())
         return lock.lease.token
 
-    def ttl_is(self, least: float, most: float, key: str = "name") -> None:
-        """Check the TTL of the key in seconds, on a quorum of the servers. An extension is not sent to one
-        whose connection is not ready before the others have replied.
+    def expect_ttl(self, min_seconds: float, max_seconds: float, key: str = "name") -> None:
+        """Check the key's TTL on a quorum of the servers. An extension skips any server whose connection is
+        not ready before the others have replied.
         """
 
         def check() -> bool:
             ttls = self.ask("PTTL", key)
-            fitting = [ttl for ttl in ttls if least * 1000 <= ttl <= most * 1000]
+            fitting = [ttl for ttl in ttls if min_seconds * 1000 <= ttl <= max_seconds * 1000]
             assert 2 * len(fitting) > len(ttls), f"{ttls} ms"
             return True
 
-        eventually(check, 1, f"the key lives on for {least} to {most} s")
+        eventually(check, 1, f"the key lives on for {min_seconds} to {max_seconds} s")
 
 
-def repeated(verb: Callable[[], object]) -> None:
-    """Repeat the call until a quorum replies again: a reconnect takes some time."""
+def retry_until_available(operation: Callable[[], object]) -> None:
+    """Retry the call until a quorum replies again, because reconnecting takes some time."""
 
     def done() -> bool:
         try:
-            verb()
+            operation()
         except (NodesUnavailable, ReleaseUnconfirmed) as error:
             raise AssertionError(error) from error
         return True

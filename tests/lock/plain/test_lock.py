@@ -17,7 +17,7 @@ import redis.lock
 import redbolt
 import redbolt.retry
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import E, Place
+from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
@@ -27,8 +27,8 @@ from tests.support.steps import Argv, handshake
 from tests.support.time_checks import check_of_time
 
 
-def agreeable(argv: Argv) -> bytes | None:
-    """A node that grants and confirms everything."""
+def grant_everything(argv: Argv) -> bytes | None:
+    """Reply like a node that grants and confirms everything."""
     replies = {b"SET": OK, b"DELIFEQ": reply(1), b"EVAL": reply(1), b"EXISTS": reply(1)}
     return replies.get(argv[0]) or handshake(argv)
 
@@ -37,17 +37,17 @@ def agreeable(argv: Argv) -> bytes | None:
 
 
 @each_way_and_loop
-def test_acquire_sets_random_token_with_ttl_and_release_deletes_it(any_place: Place) -> None:
-    lock = any_place.lock(timeout=50)
+def test_acquire_sets_random_token_with_ttl_and_release_deletes_it(any_servers: LockServers) -> None:
+    lock = any_servers.lock(timeout=50)
     assert lock.acquire() is True
-    token = any_place.token(lock)
+    token = any_servers.token(lock)
     assert re.match(rb"[0-9a-f]{32}:", token)
-    any_place.ttl_is(45, 50)
+    any_servers.expect_ttl(45, 50)
     assert lock.held
     assert 45 < lock.left() < 50
     assert not lock.lost.is_set()
     assert lock.release() is None
-    any_place.key_is(None)
+    any_servers.expect_value(None)
     assert (lock.held, lock.left()) == (False, 0.0)
 
 
@@ -57,25 +57,25 @@ def test_two_threads_generate_different_first_tokens(engine_kind: str, valkey: L
     assert one != two
 
 
-def test_each_acquire_generates_new_token(place: Place) -> None:
-    lock = place.lock()
+def test_each_acquire_generates_new_token(servers: LockServers) -> None:
+    lock = servers.lock()
     seen = set()
     for _ in range(10):
         with lock:
-            seen.add(place.token(lock))
+            seen.add(servers.token(lock))
     assert len(seen) == 10
 
 
-def test_key_is_prefix_plus_name(place: Place) -> None:
-    with place.lock("orders", prefix="locks:"):
-        place.all(1, "EXISTS", "locks:orders")
-        place.all(1, "DBSIZE")
-    place.all(0, "DBSIZE")
+def test_key_is_prefix_plus_name(servers: LockServers) -> None:
+    with servers.lock("orders", prefix="locks:"):
+        servers.expect_reply(1, "EXISTS", "locks:orders")
+        servers.expect_reply(1, "DBSIZE")
+    servers.expect_reply(0, "DBSIZE")
 
 
-def test_lease_defaults_to_30_seconds_without_timeout(place: Place) -> None:
-    with place.lock(timeout=None) as lock:
-        place.ttl_is(29.5, 30)
+def test_lease_defaults_to_30_seconds_without_timeout(servers: LockServers) -> None:
+    with servers.lock(timeout=None) as lock:
+        servers.expect_ttl(29.5, 30)
         assert 29.2 < lock.left() <= 30 * 0.99 - 0.002
 
 
@@ -83,7 +83,7 @@ def test_lease_defaults_to_30_seconds_without_timeout(place: Place) -> None:
     ("seconds", "ms"), [(0.7, 700), (0.1 + 0.2, 300), (1.0001, 1001), (0.2001, 201), (2, 2000), (0.29, 290)]
 )
 def test_durations_are_rounded_up_to_whole_milliseconds(engine_kind: str, seconds: float, ms: int) -> None:
-    with ScriptedNode(answer=agreeable) as node:
+    with ScriptedNode(answer=grant_everything) as node:
         lock = redbolt.Lock(node.url, "name", seconds, engine=engine_kind)
         lock.acquire()
         lock.extend(seconds, replace_ttl=True)
@@ -119,33 +119,33 @@ def test_key_always_has_ttl_during_acquire_and_extend(engine_kind: str, node: Lo
 
 
 @each_way
-def test_second_lock_object_cannot_acquire_held_lock(place: Place) -> None:
-    with place.lock() as lock:
-        token = place.token(lock)
-        other = place.lock()
+def test_second_lock_object_cannot_acquire_held_lock(servers: LockServers) -> None:
+    with servers.lock() as lock:
+        token = servers.token(lock)
+        other = servers.lock()
         assert other.acquire(blocking=False) is False
         assert other.acquire(blocking_timeout=0) is False
-        assert place.lock(blocking=False).acquire() is False
+        assert servers.lock(blocking=False).acquire() is False
         assert not other.held
         assert other.lease is None
-        place.key_is(token)
+        servers.expect_value(token)
 
 
 def test_expired_holder_cannot_acquire_until_key_is_gone(
-    place: Place, clock: Callable[[float], None]
+    servers: LockServers, clock: Callable[[float], None]
 ) -> None:
-    lock = place.lock(timeout=5)
+    lock = servers.lock(timeout=5)
     lock.acquire()
-    place.token(lock)
+    servers.token(lock)
     clock(5)
     assert (
         lock.acquire(blocking=False) is False
     )  # the servers' clocks have not moved, so the key is still there
-    place.ask("DEL", "name")
+    servers.ask("DEL", "name")
     assert lock.acquire(blocking=False) is True
     assert 4 < lock.left() < 5
     lock.release()
-    place.key_is(None)
+    servers.expect_value(None)
 
 
 # ---- the arguments of acquire, and of the constructor ----
@@ -165,12 +165,12 @@ def test_expired_holder_cannot_acquire_until_key_is_gone(
 def test_non_blocking_acquire_of_held_lock_returns_false_immediately(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
-    place = Place([valkey], engine_kind)
-    with place.lock():
+    servers = LockServers([valkey], engine_kind)
+    with servers.lock():
         started = time.monotonic()
-        assert place.lock(**options).acquire(**arguments) is False
+        assert servers.lock(**options).acquire(**arguments) is False
         with check_of_time():
-            assert time.monotonic() - started < E
+            assert time.monotonic() - started < SCHEDULING_DELAY
 
 
 @pytest.mark.timing
@@ -187,39 +187,39 @@ def test_non_blocking_acquire_of_held_lock_returns_false_immediately(
 def test_acquire_of_held_lock_returns_false_after_blocking_timeout(
     engine_kind: str, valkey: LocalNode, options: dict[str, Any], arguments: dict[str, Any]
 ) -> None:
-    place = Place([valkey], engine_kind)
-    with place.lock():
+    servers = LockServers([valkey], engine_kind)
+    with servers.lock():
         started = time.monotonic()
-        assert place.lock(sleep=0.03, **options).acquire(**arguments) is False
+        assert servers.lock(sleep=0.03, **options).acquire(**arguments) is False
         took = time.monotonic() - started
         assert took >= 0.1
         with check_of_time():
-            assert took < 0.1 + E
+            assert took < 0.1 + SCHEDULING_DELAY
 
 
 @each_way
-def test_custom_token_is_stored_and_works_for_extend_and_release(any_place: Place) -> None:
-    lock = any_place.lock()
+def test_custom_token_is_stored_and_works_for_extend_and_release(any_servers: LockServers) -> None:
+    lock = any_servers.lock()
     for token in (
         "mine",
         b"mine",
         "ключ 🔑",
         b"\x00\r\n\xff",
-    ):  # the second one is a token that is used again after its release
+    ):  # the second token equals the first, so it is reused after a release
         assert lock.acquire(token=token) is True
-        assert any_place.token(lock) == (token.encode() if isinstance(token, str) else token)
+        assert any_servers.token(lock) == (token.encode() if isinstance(token, str) else token)
         assert lock.owned()
         assert lock.extend(1)
         lock.release()
-        any_place.key_is(None)
+        any_servers.expect_value(None)
 
 
 def test_acquire_fails_if_key_already_holds_same_custom_token(engine_kind: str, valkey: LocalNode) -> None:
-    place = Place([valkey], engine_kind)
+    servers = LockServers([valkey], engine_kind)
     raw(valkey, "SET", "name", "mine", "PX", 60_000)
-    assert place.lock().acquire(blocking=False, token="mine") is False
-    place.key_is(b"mine")
-    place.ttl_is(50, 60)
+    assert servers.lock().acquire(blocking=False, token="mine") is False
+    servers.expect_value(b"mine")
+    servers.expect_ttl(50, 60)
 
 
 def test_redis_py_lock_and_redbolt_lock_exclude_each_other(engine_kind: str, node: LocalNode) -> None:

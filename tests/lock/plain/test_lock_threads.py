@@ -12,7 +12,7 @@ import redbolt
 import redbolt.retry
 from redbolt import LockError, LockNotOwned, LockTimeout
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import Place
+from tests.lock.plain.helpers import LockServers
 from tests.support.actors import each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
@@ -22,14 +22,14 @@ from tests.support.waiters import writes
 
 
 @each_way_and_loop
-def test_other_thread_cannot_see_extend_or_release_lease(place: Place) -> None:
-    lock = place.lock()
+def test_other_thread_cannot_see_extend_or_release_lease(servers: LockServers) -> None:
+    lock = servers.lock()
     lock.acquire()
-    place.token(lock)
-    with Monitor(place.nodes[0]) as monitor:
-        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+    servers.token(lock)
+    with Monitor(servers.nodes[0]) as monitor:
+        for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned, match=r"held by (another|this caller)") as caught:
-                elsewhere(verb)
+                elsewhere(operation)
             assert type(caught.value) is LockNotOwned
         with pytest.raises(LockError, match="this caller already holds"):
             lock.acquire()
@@ -54,11 +54,11 @@ def test_other_thread_cannot_see_extend_or_release_lease(place: Place) -> None:
 def test_thread_reusing_dead_holders_id_does_not_inherit_lock(
     engine_kind: str, valkey: LocalNode, thread_local: bool
 ) -> None:
-    lock = Place([valkey], engine_kind).lock(thread_local=thread_local)
+    lock = LockServers([valkey], engine_kind).lock(thread_local=thread_local)
     seen: list[tuple[int, bool]] = []
 
     def body() -> None:
-        seen.append((threading.get_ident(), lock.acquire(blocking=False)))  # it raises no LockError
+        seen.append((threading.get_ident(), lock.acquire(blocking=False)))  # must not raise LockError
 
     while len(seen) < 2 or (seen[-1][0] != seen[0][0] and len(seen) < 100):
         thread = threading.Thread(target=body)
@@ -68,8 +68,8 @@ def test_thread_reusing_dead_holders_id_does_not_inherit_lock(
 
 
 @each_way_and_loop
-def test_any_thread_can_extend_and_release_if_thread_local_is_false(place: Place) -> None:
-    lock = place.lock(thread_local=False)
+def test_any_thread_can_extend_and_release_if_thread_local_is_false(servers: LockServers) -> None:
+    lock = servers.lock(thread_local=False)
     lock.acquire()
     assert elsewhere(lambda: lock.held) is True
     assert elsewhere(lock.owned) is True
@@ -85,43 +85,43 @@ def test_any_thread_can_extend_and_release_if_thread_local_is_false(place: Place
     assert not lock.held
     with pytest.raises(LockNotOwned):
         lock.release()
-    place.key_is(None)
+    servers.expect_value(None)
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("verb", ["acquire", "with"])
+@pytest.mark.parametrize("operation", ["acquire", "with"])
 def test_failed_acquire_keeps_other_threads_lease_if_thread_local_is_false(
-    engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, verb: str
+    engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, operation: str
 ) -> None:
-    place = Place([valkey], engine_kind)
+    servers = LockServers([valkey], engine_kind)
     retry = redbolt.Retry(delay=60)  # the waiter tries too late, and no thread hands it the lock
-    lock = place.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
+    lock = servers.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")
-    patience = 0.2 * SLACK
+    wait_timeout = 0.2 * SLACK
 
     def wait() -> None:
-        if verb == "acquire":
-            assert lock.acquire(blocking_timeout=patience) is False
+        if operation == "acquire":
+            assert lock.acquire(blocking_timeout=wait_timeout) is False
         else:
-            lock.blocking_timeout = patience
+            lock.blocking_timeout = wait_timeout
             with lock:
                 pytest.fail("this block must not run")
 
     started = time.monotonic()
     waiting = background.submit(wait)
-    eventually(lambda: place.refusals(), what="it was refused once")
+    eventually(lambda: servers.refusals(), what="it was refused once")
     lock.release()
-    lock.acquire(blocking=False)  # not the lease for which the other thread began to wait
+    lock.acquire(blocking=False)  # this lease is newer than the lease that the waiter saw
     with check_of_time():  # else the waiter's last try may have found the lock free
-        assert time.monotonic() - started < patience
+        assert time.monotonic() - started < wait_timeout
 
-    token = place.token(lock)
-    if verb == "acquire":
+    token = servers.token(lock)
+    if operation == "acquire":
         waiting.result(2 * SLACK)
     else:
         with pytest.raises(LockTimeout):
             waiting.result(2 * SLACK)
     assert lock.owned()
-    place.key_is(token)
+    servers.expect_value(token)
     lock.release()

@@ -18,16 +18,16 @@ pytestmark = each_way
 @pytest.fixture
 def proxies(valkeys):
     with ExitStack() as stack:
-        made = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
-        yield made
-        for proxy in made:
+        fault_proxies = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
+        yield fault_proxies
+        for proxy in fault_proxies:
             proxy.heal()
         redbolt.close()
 
 
 @pytest.fixture
-def new(actors, proxies, valkeys):
-    """Makes a lock with default settings, whose engine has learned that its servers are near."""
+def make_lock(actors, proxies, valkeys):
+    """Return a factory of locks with default settings, whose engine has measured a low latency."""
 
     def make(kind="RedLock", name="name", **options):
         return getattr(actors.classes, kind)(urls_of(proxies), name, engine=actors.engine_kind, **options)
@@ -44,8 +44,8 @@ def new(actors, proxies, valkeys):
 
 
 @pytest.mark.parametrize("kind", ["RedLock", "ReentrantRedLock"])
-def test_acquire_and_release_survive_latency_spike_on_all_servers(new, proxies, kind):
-    lock = new(kind)
+def test_acquire_and_release_survive_latency_spike_on_all_servers(make_lock, proxies, kind):
+    lock = make_lock(kind)
     with lock:
         for proxy in proxies:
             proxy.delay(down=0.1)
@@ -56,26 +56,26 @@ def test_acquire_and_release_survive_latency_spike_on_all_servers(new, proxies, 
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("timeout", [None, 0.8])
-def test_redlock_waits_one_second_for_unresponsive_majority(new, proxies, timeout):
+def test_redlock_waits_one_second_for_unresponsive_majority(make_lock, proxies, timeout):
     for proxy in proxies[1:]:
         proxy.hold()
-    assert limit_ms(new(timeout=timeout)) == 1000
+    assert limit_ms(make_lock(timeout=timeout)) == 1000
 
 
 @pytest.mark.timing
-def test_split_vote_waits_only_briefly_for_unresponsive_server(new, proxies, valkeys):
+def test_split_vote_waits_only_briefly_for_unresponsive_server(make_lock, proxies, valkeys):
     raw(valkeys[0], "SET", "name", "somebody else's")
     proxies[2].hold()
-    assert limit_ms(new()) < 500
+    assert limit_ms(make_lock()) < 500
 
 
 @pytest.mark.timing
-def test_waiter_quickly_marks_unresponsive_queue_server_unavailable(new, proxies, valkeys, engine_of):
+def test_waiter_quickly_marks_unresponsive_queue_server_unavailable(make_lock, proxies, valkeys, engine_of):
     for node in valkeys:
         raw(node, "SET", "name", "somebody else's", "PX", 900)
     min(proxies, key=lambda proxy: redbolt.Node.from_url(proxy.url).address).hold()
 
-    waiter = new(thread_local=False)
+    waiter = make_lock(thread_local=False)
     waiting = InBackground(waiter.acquire)
     try:
         eventually(engine_of(*urls_of(proxies)).unavailable, 0.7)

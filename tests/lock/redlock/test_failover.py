@@ -25,7 +25,7 @@ from tests.support.scripted import ScriptedNode
 NAME = "name"
 
 
-class Service(Middlebox):
+class PrimaryEndpoint(Middlebox):
     """An address in front of a primary and its successor."""
 
     def __init__(self, old: LocalNode, new: LocalNode) -> None:
@@ -35,49 +35,51 @@ class Service(Middlebox):
     def fail_over(self, *names: str) -> None:
         """Make the other server the primary, and copy these keys to it."""
         for name in names:
-            value, life_ms = raw(self.old, "GET", name), raw(self.old, "PTTL", name)
-            raw(self.new, "SET", name, value, "PX", life_ms)
+            value, ttl_ms = raw(self.old, "GET", name), raw(self.old, "PTTL", name)
+            raw(self.new, "SET", name, value, "PX", ttl_ms)
         raw(self.old, "REPLICAOF", self.new.host, self.new.port)
         self.target = self.new
 
 
 @pytest.fixture
-def service(valkeys: LocalNodes) -> Iterator[Service]:
+def endpoint(valkeys: LocalNodes) -> Iterator[PrimaryEndpoint]:
     old, new = list(valkeys)[:2]
-    with Service(old, new) as service:
-        yield service
+    with PrimaryEndpoint(old, new) as endpoint:
+        yield endpoint
     raw(old, "REPLICAOF", "NO", "ONE")
 
 
-def test_first_acquire_after_failover_succeeds(make, service: Service) -> None:
-    lock = make(service.url)
+def test_first_acquire_after_failover_succeeds(make, endpoint: PrimaryEndpoint) -> None:
+    lock = make(endpoint.url)
     assert lock.acquire(blocking=False)
     lock.release()
-    service.fail_over()
+    endpoint.fail_over()
     assert lock.acquire(blocking=False)
-    assert raw(service.new, "EXISTS", NAME) == 1
+    assert raw(endpoint.new, "EXISTS", NAME) == 1
     lock.release()
-    assert raw(service.new, "EXISTS", NAME) == 0
-    assert len(service.accepted) <= 3
+    assert raw(endpoint.new, "EXISTS", NAME) == 0
+    assert len(endpoint.accepted) <= 3
 
 
-@pytest.mark.parametrize("verb", ["release", "extend", "owned"])
-def test_held_lock_can_be_extended_and_released_after_failover(make, service: Service, verb: str) -> None:
-    lock = make(service.url)
+@pytest.mark.parametrize("operation", ["release", "extend", "owned"])
+def test_held_lock_can_be_extended_and_released_after_failover(
+    make, endpoint: PrimaryEndpoint, operation: str
+) -> None:
+    lock = make(endpoint.url)
     assert lock.acquire(blocking=False)
-    service.fail_over(NAME)
-    if verb == "extend":
+    endpoint.fail_over(NAME)
+    if operation == "extend":
         assert lock.extend(60)
-        assert raw(service.new, "PTTL", NAME) > 30_000
-    if verb == "owned":
+        assert raw(endpoint.new, "PTTL", NAME) > 30_000
+    if operation == "owned":
         assert lock.owned()
     lock.release()
-    assert raw(service.new, "EXISTS", NAME) == 0
+    assert raw(endpoint.new, "EXISTS", NAME) == 0
 
 
-def test_first_acquire_after_failover_succeeds_on_every_connection(make, service: Service) -> None:
+def test_first_acquire_after_failover_succeeds_on_every_connection(make, endpoint: PrimaryEndpoint) -> None:
     """Four threads have a connection each, and after the failover none of their attempts fails."""
-    locks = [make(service.url, f"{number}") for number in range(4)]
+    locks = [make(endpoint.url, f"{number}") for number in range(4)]
     barrier = threading.Barrier(len(locks))
 
     def work(lock: Any) -> bool:
@@ -87,64 +89,64 @@ def test_first_acquire_after_failover_succeeds_on_every_connection(make, service
         lock.release()
         return bool(granted)
 
-    for turn in range(2):
-        if turn:
-            service.fail_over()
+    for phase in range(2):
+        if phase:
+            endpoint.fail_over()
         assert all(one.result() for one in [InBackground(lambda lock=lock: work(lock)) for lock in locks])  # type: ignore[misc]
-    assert raw(service.new, "DBSIZE") == 0
+    assert raw(endpoint.new, "DBSIZE") == 0
 
 
 @pytest.mark.slow
-def test_renewed_lock_survives_failover(make, service: Service) -> None:
-    lock = make(service.url, timeout=1.2 * SLACK, renew=True)
+def test_renewed_lock_survives_failover(make, endpoint: PrimaryEndpoint) -> None:
+    lock = make(endpoint.url, timeout=1.2 * SLACK, renew=True)
     assert lock.acquire(blocking=False)
     lease = lock.lease
     eventually(
         lambda: lease.renewal.renewed >= 1, what="its first renewal has opened the connection for renewals"
     )
-    service.fail_over(NAME)
+    endpoint.fail_over(NAME)
     renewed = lease.renewal.renewed
     eventually(lambda: lease.renewal.renewed >= renewed + 3 or not lock.held)
     assert lock.held
-    assert raw(service.new, "PTTL", NAME) > 0
+    assert raw(endpoint.new, "PTTL", NAME) > 0
     lock.release()
-    assert raw(service.new, "EXISTS", NAME) == 0
+    assert raw(endpoint.new, "EXISTS", NAME) == 0
 
 
 @pytest.mark.slow
-def test_tracking_waiter_acquires_lock_on_new_primary(make, service: Service) -> None:
-    for server in (service.old, service.new):
+def test_tracking_waiter_acquires_lock_on_new_primary(make, endpoint: PrimaryEndpoint) -> None:
+    for server in (endpoint.old, endpoint.new):
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
-    lock = make(service.url, blocking_timeout=20 * SLACK)
+    lock = make(endpoint.url, blocking_timeout=20 * SLACK)
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: watchers(service.old), what="it listens")
-    service.fail_over()
+    eventually(lambda: watchers(endpoint.old), what="it listens")
+    endpoint.fail_over()
     assert waiting.result(10)
-    assert raw(service.new, "GET", NAME) not in (None, b"somebody else's")
+    assert raw(endpoint.new, "GET", NAME) not in (None, b"somebody else's")
     lock.release()
 
 
 @contextmanager
-def trying(make, url: str, seconds: float) -> Iterator[set[str]]:
-    """Attempts without a pause; yields the causes of their errors."""
-    lock, told = make(url), set[str]()
+def failing_attempts(make, url: str, seconds: float) -> Iterator[set[str]]:
+    """Attempt to acquire without backoff for ``seconds``, and yield the causes of the errors."""
+    lock, error_causes = make(url), set[str]()
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
-        told.update(caught.value.causes.values())
-    yield told
+        error_causes.update(caught.value.causes.values())
+    yield error_causes
 
 
-def test_reconnects_are_rate_limited_while_server_stays_replica(make, service: Service) -> None:
-    raw(service.old, "REPLICAOF", service.new.host, service.new.port)
+def test_reconnects_are_rate_limited_while_server_stays_replica(make, endpoint: PrimaryEndpoint) -> None:
+    raw(endpoint.old, "REPLICAOF", endpoint.new.host, endpoint.new.port)
     seconds = 0.8
-    with trying(make, service.url, seconds) as told:
-        assert len(service.accepted) <= seconds * 10 + 2
-    assert told == {"READONLY You can't write against a read only replica."}
+    with failing_attempts(make, endpoint.url, seconds) as error_causes:
+        assert len(endpoint.accepted) <= seconds * 10 + 2
+    assert error_causes == {"READONLY You can't write against a read only replica."}
 
 
-TEXTS = [
+SERVER_STATE_ERRORS = [
     "READONLY You can't write against a read only replica.",
     "MASTERDOWN Link with MASTER is down and replica-serve-stale-data is set to 'no'.",
     "NOREPLICAS Not enough good replicas to write.",
@@ -153,20 +155,20 @@ TEXTS = [
 ]
 
 
-@pytest.mark.parametrize("text", TEXTS, ids=lambda text: text.split()[0])
+@pytest.mark.parametrize("text", SERVER_STATE_ERRORS, ids=lambda text: text.split()[0])
 def test_server_state_error_is_retried_once_on_new_connection(
     engine_of: Callable[..., Any], text: str
 ) -> None:
     """The command is sent again on a new connection. If the reply is the same there, it is reported."""
-    answers = [OK, error(text), OK, error(text), error(text)]
-    for wanted in anew([[YES, YES], [YES, FAULT]]):
-        said_so_far = iter(answers[:3] if wanted[1] == YES else [OK, *answers[3:]])
-        with ScriptedNode(answer=by_name(SET=lambda _, left=said_so_far: next(left))) as node:  # type: ignore[misc]
+    replies = [OK, error(text), OK, error(text), error(text)]
+    for expected in anew([[YES, YES], [YES, FAULT]]):
+        remaining_replies = iter(replies[:3] if expected[1] == YES else [OK, *replies[3:]])
+        with ScriptedNode(answer=by_name(SET=lambda _, left=remaining_replies: next(left))) as node:  # type: ignore[misc]
             engine = engine_of(node.url)
             votes = attempt(engine)
             assert said(votes) == [YES]
             time.sleep(0.11)  # the minimum time between two connects
             votes = attempt(engine)
-            assert said(votes) == wanted[1:]
-            assert causes(votes) == [""] if wanted[1] == YES else [text]
+            assert said(votes) == expected[1:]
+            assert causes(votes) == [""] if expected[1] == YES else [text]
             assert len(node.peers) == 2

@@ -24,22 +24,22 @@ from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait, was_reset
 from tests.support.time_checks import check_of_time
 
-LIMIT = 0.5  # seconds (x SLACK) for a reply
-GIVEN_UP = 9  # seconds after which a silent connection is retired: more than four times the limit
+NODE_TIMEOUT = 0.5  # seconds (x SLACK) for a reply
+RETIRE_AFTER = 9  # seconds after which a silent connection is retired: over four node timeouts
 
 
 @pytest.fixture
 def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
     """Three nodes. The last one executes the first SET, and then that connection stays silent."""
     with ExitStack() as stack:
-        made = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
-        made[2].drop_reply("SET")
-        yield made
+        fault_proxies = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
+        fault_proxies[2].drop_reply("SET")
+        yield fault_proxies
 
 
 def retire_the_silent_connection(engine: Engine, proxies: list[FaultProxy], last, clock) -> None:
     eventually(lambda: proxies[2].replies_lost)
-    clock(GIVEN_UP)
+    clock(RETIRE_AFTER)
     eventually(lambda: not raw(last, "EXISTS", KEY), what="the first undo was sent on a new connection")
     eventually(lambda: not engine.unavailable())
 
@@ -47,11 +47,11 @@ def retire_the_silent_connection(engine: Engine, proxies: list[FaultProxy], last
 @pytest.mark.parametrize("how", ["renewal", "extend"])
 def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clock, how) -> None:
     first, _, last = servers = list(valkeys)[:3]
-    options = {"timeout": 30, "engine": engine_kind, "node_timeout": LIMIT * SLACK}
+    options = {"timeout": 30, "engine": engine_kind, "node_timeout": NODE_TIMEOUT * SLACK}
     lock = redbolt.RedLock([proxy.url for proxy in proxies], KEY, renew=how == "renewal", **options)
     lock.acquire()
     retire_the_silent_connection(lock._lock_engine, proxies, last, clock)
-    raw(last, "SET", KEY, lease_of(lock).token, "PX", 30_000)  # as a renewal restores it
+    raw(last, "SET", KEY, lease_of(lock).token, "PX", 30_000)  # restore the key as a renewal would
     if how == "renewal":
         clock(1.2)
         eventually(lambda: count(lock) and lock.left() > 28)
@@ -96,7 +96,7 @@ def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
     engine_of, valkeys, proxies, clock, extend
 ) -> None:
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
-    assert attempt(engine, lease=60, limit=LIMIT).verdict == GRANTED
+    assert attempt(engine, lease=60, limit=NODE_TIMEOUT).verdict == GRANTED
     retire_the_silent_connection(engine, proxies, servers[2], clock)
     for server in servers:
         raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
@@ -113,14 +113,14 @@ def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
 def test_node_with_unanswered_delete_does_not_count_toward_extend_quorum(
     engine_of, valkeys, proxies, clock
 ) -> None:
-    """It may follow a write of a granted lock that the node has reported as an unknown command."""
+    """Such a delete may follow a granted lock's write that the node rejected as an unknown command."""
     proxies[2].heal()
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
     assert attempt(engine, lease=60, quorum=3).verdict == GRANTED
     proxies[2].drop_reply()
     engine.undo(KEY, TOKEN, 0b100)
     eventually(lambda: proxies[2].replies_lost)
-    clock(GIVEN_UP)
+    clock(RETIRE_AFTER)
     for server in servers:
         raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
     eventually(lambda: extend_in_a_thread(engine, b"other") == GRANTED)
@@ -130,35 +130,41 @@ def test_node_with_unanswered_delete_does_not_count_toward_extend_quorum(
 def test_undo_precedes_renewal_when_only_renewal_connection_is_left(
     engine_of, valkeys, proxies, clock
 ) -> None:
-    """Only that connection is left, and the node accepts no new one."""
+    """Only the renewal connection is left, and the node accepts no new connection."""
     proxies[2].heal()
     engine = engine_of(*(proxy.url for proxy in proxies))
-    kept = keep(engine, lease=4.5)  # so short that the connection is not probed as an idle one
+    renewed_lease = keep(engine, lease=4.5)  # so short that the connection is not probed as an idle one
     clock(1.55)
-    kept.granted(1)
-    eventually(lambda: not kept.renewal.busy)
+    renewed_lease.granted(1)
+    eventually(lambda: not renewed_lease.renewal.busy)
     proxies[2].refuse()
     proxies[2].drop_reply("EXISTS", then="reset")
     assert ask(engine, EXISTS, quorum=3).verdict == UNDECIDED
     engine.undo(KEY, TOKEN, 0b100)
     eventually(lambda: not raw(valkeys[2], "EXISTS", KEY), what="the undo was sent")
     raw(valkeys[0], "DEL", KEY)
-    eventually(lambda: not kept.renewal.busy)
-    before = kept.renewal.renewed
+    eventually(lambda: not renewed_lease.renewal.busy)
+    before = renewed_lease.renewal.renewed
     clock(1.55)
-    eventually(lambda: kept.renewal.failed or kept.renewal.lost or kept.renewal.renewed > before)
-    assert kept.renewal.renewed == before
-    kept.renewal.stop()
+    eventually(
+        lambda: (
+            renewed_lease.renewal.failed
+            or renewed_lease.renewal.lost
+            or renewed_lease.renewal.renewed > before
+        )
+    )
+    assert renewed_lease.renewal.renewed == before
+    renewed_lease.renewal.stop()
 
 
 def test_write_acknowledged_on_retired_connection_is_undone(engine_of, valkeys, clock) -> None:
-    """The node may have executed it after all deletes on other connections."""
+    """The node may have executed the write after all deletes on other connections."""
     late = threading.Event()
     first = [expect("SET"), expect_end(), wait(late), send(OK), hang_up()]
     with ScriptedNode(first, answer=by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")) as node:
         engine = engine_of(valkeys[0].url, valkeys[1].url, node.url)
-        assert attempt(engine, lease=60, limit=LIMIT).verdict == GRANTED
-        clock(GIVEN_UP)
+        assert attempt(engine, lease=60, limit=NODE_TIMEOUT).verdict == GRANTED
+        clock(RETIRE_AFTER)
         eventually(lambda: node.received("EVAL"))
         early = len(node.received("EVAL"))
         late.set()
@@ -168,31 +174,31 @@ def test_write_acknowledged_on_retired_connection_is_undone(engine_of, valkeys, 
 
 
 class SlowNode:
-    """A node without ``SET IFEQ``. With ``late`` set, it holds its replies back until it has an extension.
-    Then it answers the first command with that error, and confirms the others.
+    """A node without ``SET IFEQ``. If ``late_error`` is set, the node withholds its replies until it receives
+    an extension. It then answers the first command with that error, and confirms the others.
     """
 
     def __init__(self) -> None:
-        self.late = ""
-        self._held: list[Argv] = []
+        self.late_error = ""
+        self._unanswered: list[Argv] = []
 
     def __call__(self, argv: Argv) -> bytes | None:
         if argv[0] == b"SET" and b"IFEQ" in argv:
             return error("ERR syntax error")
-        if not self.late:
+        if not self.late_error:
             return b":1\r\n"
-        self._held.append(argv)
+        self._unanswered.append(argv)
         if argv[-1] != b"45000":
             return None
-        late, self.late = self.late, ""
-        return error(late) + b":1\r\n" * (len(self._held) - 1)
+        late_error, self.late_error = self.late_error, ""
+        return error(late_error) + b":1\r\n" * (len(self._unanswered) - 1)
 
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
-@pytest.mark.parametrize("late", ["NOSCRIPT to a hand-off", "BUSY to an undo"])
+@pytest.mark.parametrize("late_error", ["NOSCRIPT to a hand-off", "BUSY to an undo"])
 def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
-    engine_of, valkeys, late, on_loop
+    engine_of, valkeys, late_error, on_loop
 ) -> None:
     """The node confirms the extension, and then gets the delete. The lease would have no quorum."""
     slow, servers, limit_ns = SlowNode(), list(valkeys)[:2], int(PATIENT * 1e9)
@@ -200,7 +206,7 @@ def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
     async def main() -> None:
         sender = Asker(engine).line if on_loop else engine
 
-        async def done(call, *arguments):
+        async def collect_votes(call, *arguments):
             votes = engine.votes()
             result = call(votes, KEY, *arguments)
             if on_loop:
@@ -209,27 +215,29 @@ def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
 
         async def hand_off(old: bytes, new: bytes, quorum: int) -> int:
             return (
-                await done(sender.attempt, new, Settings(60_000, quorum, 0, limit_ns, HAND_OFF), (old,))
+                await collect_votes(
+                    sender.attempt, new, Settings(60_000, quorum, 0, limit_ns, HAND_OFF), (old,)
+                )
             ).verdict
 
         def extend(votes, key):
             return sender.request(votes, EXTEND, key, (TOKEN, b"45000"), 3, limit_ns)
 
         assert await hand_off(b"first", TOKEN, 3) == GRANTED
-        for _ in range(3):  # until the node gets digests
+        for _ in range(3):  # repeat until the scripts are sent by digest
             assert await hand_off(TOKEN, b"first", 3) == GRANTED
             assert await hand_off(b"first", TOKEN, 3) == GRANTED
-            assert (await done(extend)).verdict == GRANTED
+            assert (await collect_votes(extend)).verdict == GRANTED
         scripts = len(node.received("EVAL"))
-        if late.startswith("NOSCRIPT"):
+        if late_error.startswith("NOSCRIPT"):
             assert await hand_off(TOKEN, b"second", 3) == GRANTED
-            slow.late = late
+            slow.late_error = late_error
             assert await hand_off(b"second", TOKEN, 2) == GRANTED
         else:
-            slow.late = late
+            slow.late_error = late_error
             sender.undo(KEY, TOKEN, 0b100)
             eventually(lambda: node.received("EVAL")[scripts:])
-        votes = await done(extend)
+        votes = await collect_votes(extend)
         assert (votes.verdict, said(votes)[2]) == (UNDECIDED, FAULT)
         eventually(lambda: node.received()[-1].name == "EVAL", what="the delete has followed")
 
@@ -243,7 +251,7 @@ def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
 
 @pytest.mark.timing
 def test_retired_connection_is_reset_if_server_never_closes_it(engine_of, clock) -> None:
-    """After a plain close, the system would still retransmit its deletes."""
+    """After a plain close, the kernel would still retransmit the connection's deletes."""
     retired, expired = threading.Event(), threading.Event()
 
     def is_reset(peer) -> None:
@@ -254,7 +262,7 @@ def test_retired_connection_is_reset_if_server_never_closes_it(engine_of, clock)
     with ScriptedNode([*first, Step("is reset", is_reset), hang_up()], answer=answer) as node:
         engine = engine_of(node.url)
         assert attempt(engine, lease=60, limit=0.1).verdict == UNDECIDED
-        clock(GIVEN_UP)
+        clock(RETIRE_AFTER)
         with check_of_time():
             assert retired.wait(5 * SLACK)
         clock(31)

@@ -16,16 +16,16 @@ import pytest
 from redbolt import LockError, LockLost, LockNotOwned, NodesUnavailable, RedLock, ReleaseUnconfirmed, Retry
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
-    FOREIGN,
-    LIMIT,
-    NO_COUNTS,
-    NO_PAUSES,
-    all_answer,
-    holding,
-    tries_of,
-    ttl_is,
+    FOREIGN_TOKEN,
+    INVALID_COUNTS,
+    INVALID_DELAYS,
+    NODE_TIMEOUT,
+    attempt_count,
+    expect_all_reply,
+    expect_ttl,
+    reply_as_held,
 )
-from tests.lock.test_arguments import NO_NAMES, NO_SECONDS, refused
+from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
@@ -34,9 +34,9 @@ from tests.support.resp import OK
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Argv
 
-REFUSED = {"validity": False, "token": None, "validity_ms": 0, "servers": 0}
-NAMELESS = "made without a name"
-NO_TTLS: list[tuple[Any, type[Exception]]] = [
+REFUSED_RESULT = {"validity": False, "token": None, "validity_ms": 0, "servers": 0}
+NO_NAME_MESSAGE = "made without a name"
+INVALID_TTLS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
     (-1, ValueError),
     (1, ValueError),  # less than the allowance for clock drift
@@ -64,13 +64,15 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
 @pytest.fixture
 def manager(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
     """A manager on these servers."""
-    return actors.classes.RedLock(urls_of(servers), retry_delay=0.001, node_timeout=LIMIT, engine=engine_kind)
+    return actors.classes.RedLock(
+        urls_of(servers), retry_delay=0.001, node_timeout=NODE_TIMEOUT, engine=engine_kind
+    )
 
 
 @pytest.fixture
-def named(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
+def named_lock(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
     """A lock with a name and a lease of ten seconds, on these servers."""
-    return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=LIMIT, engine=engine_kind)
+    return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=NODE_TIMEOUT, engine=engine_kind)
 
 
 # ---- the mapping ----
@@ -80,30 +82,30 @@ def named(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock
 def test_lock_returns_mapping_with_validity_token_and_server_count(
     manager: RedLock, servers: list[LocalNode]
 ) -> None:
-    found = manager.lock("order:1", 30_000)
-    assert set(found) == {"validity", "token", "validity_ms", "servers"}
-    assert found["validity"] is True
-    assert isinstance(found["token"], str)
-    assert 30_000 - 302 - 1000 * LIMIT < found["validity_ms"] <= 30_000 - 302
-    assert isinstance(found["validity_ms"], int)
-    assert len(servers) // 2 + 1 <= found["servers"] <= len(servers)
-    all_answer(servers, found["token"].encode(), "GET", "order:1")
-    assert manager.lock("order:1", ttl_ms=30_000) == REFUSED
-    assert manager.unlock("order:1", found["token"]) is True
-    all_answer(servers, 0, "DBSIZE")
+    result = manager.lock("order:1", 30_000)
+    assert set(result) == {"validity", "token", "validity_ms", "servers"}
+    assert result["validity"] is True
+    assert isinstance(result["token"], str)
+    assert 30_000 - 302 - 1000 * NODE_TIMEOUT < result["validity_ms"] <= 30_000 - 302
+    assert isinstance(result["validity_ms"], int)
+    assert len(servers) // 2 + 1 <= result["servers"] <= len(servers)
+    expect_all_reply(servers, result["token"].encode(), "GET", "order:1")
+    assert manager.lock("order:1", ttl_ms=30_000) == REFUSED_RESULT
+    assert manager.unlock("order:1", result["token"]) is True
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 def test_mutating_lock_result_does_not_affect_later_results(
     manager: RedLock, servers: list[LocalNode]
 ) -> None:
     for _ in range(2):
-        found = manager.lock("order:1", 30_000)
-        assert found["validity"]
+        result = manager.lock("order:1", 30_000)
+        assert result["validity"]
         again: Any = manager.lock("order:1", 30_000)
-        assert again == REFUSED
+        assert again == REFUSED_RESULT
         again["validity"] = True  # the caller may change its mapping
-        assert found["token"]
-        assert manager.unlock("order:1", found["token"])
+        assert result["token"]
+        assert manager.unlock("order:1", result["token"])
 
 
 @pytest.mark.parametrize(("factor", "drift_ms"), [(0.01, 102), (0.5, 5_002), (0, 2)])
@@ -111,16 +113,16 @@ def test_mutating_lock_result_does_not_affect_later_results(
 def test_validity_is_ttl_minus_elapsed_time_and_drift(
     engine_kind: str, clock: Callable[[float], None], factor: float, drift_ms: int, elapsed: int
 ) -> None:
-    def late(argv: Argv) -> bytes:
+    def reply_late(argv: Argv) -> bytes:
         clock(elapsed)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=late)) as node:
+    with ScriptedNode(answer=by_name(SET=reply_late)) as node:
         manager = RedLock([node.url], node_timeout=60, clock_drift_factor=factor, engine=engine_kind)
-        found = manager.lock("order:1", 10_000)
-        most = 10_000 - 1000 * elapsed - drift_ms
-        assert most - 500 * SLACK < found["validity_ms"] <= most
-        assert found["servers"] == 1
+        result = manager.lock("order:1", 10_000)
+        max_validity_ms = 10_000 - 1000 * elapsed - drift_ms
+        assert max_validity_ms - 500 * SLACK < result["validity_ms"] <= max_validity_ms
+        assert result["servers"] == 1
 
 
 def test_validity_is_measured_from_start_of_successful_attempt(
@@ -134,8 +136,8 @@ def test_validity_is_measured_from_start_of_successful_attempt(
 
     with ScriptedNode(answer=by_name(SET=reply, TYPE=b"+string\r\n")) as node:
         manager = RedLock([node.url], node_timeout=60, retry_delay=0, engine=engine_kind)
-        found = manager.lock("order:1", 10_000)
-        assert 10_000 - 8_000 - 102 - 500 * SLACK < found["validity_ms"] <= 10_000 - 8_000 - 102
+        result = manager.lock("order:1", 10_000)
+        assert 10_000 - 8_000 - 102 - 500 * SLACK < result["validity_ms"] <= 10_000 - 8_000 - 102
 
 
 def test_lock_granted_after_validity_expired_raises_and_is_undone(
@@ -143,11 +145,11 @@ def test_lock_granted_after_validity_expired_raises_and_is_undone(
 ) -> None:
     """The grant arrives after the end of the lease less the drift, so it is undone."""
 
-    def late(argv: Argv) -> bytes:
+    def reply_late(argv: Argv) -> bytes:
         clock(0.95)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=late, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_name(SET=reply_late, EVAL=b":1\r\n")) as node:
         manager = RedLock(
             [node.url], node_timeout=60, retry_count=1, clock_drift_factor=0.1, engine=engine_kind
         )
@@ -162,7 +164,7 @@ def test_server_count_excludes_dead_servers(
     engine_kind: str, valkeys: LocalNodes, count: int, dead: int
 ) -> None:
     servers = list(valkeys)[:count]
-    manager = RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind)
+    manager = RedLock(urls_of(servers), node_timeout=NODE_TIMEOUT, engine=engine_kind)
     for server in servers[:dead]:
         server.kill()
     assert manager.lock("order:1", 30_000)["servers"] == count - dead
@@ -171,20 +173,22 @@ def test_server_count_excludes_dead_servers(
 def test_server_count_excludes_refusing_servers(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)
     for server in servers[:2]:
-        raw(server, "SET", "order:1", FOREIGN, "PX", 60_000)
-    found = RedLock(urls_of(servers), node_timeout=LIMIT, engine=engine_kind).lock("order:1", 30_000)
-    assert (found["validity"], found["servers"]) == (True, 3)
-    all_answer(servers[:2], FOREIGN, "GET", "order:1")
+        raw(server, "SET", "order:1", FOREIGN_TOKEN, "PX", 60_000)
+    result = RedLock(urls_of(servers), node_timeout=NODE_TIMEOUT, engine=engine_kind).lock("order:1", 30_000)
+    assert (result["validity"], result["servers"]) == (True, 3)
+    expect_all_reply(servers[:2], FOREIGN_TOKEN, "GET", "order:1")
 
 
 # ---- what each argument does ----
 
 
 def test_signatures_and_defaults_match_documentation() -> None:
-    found = inspect.signature(RedLock.__init__).parameters
-    defaults = {name: found[name].default for name in ("name", "retry_count", "retry_delay", "node_timeout")}
+    parameters = inspect.signature(RedLock.__init__).parameters
+    defaults = {
+        name: parameters[name].default for name in ("name", "retry_count", "retry_delay", "node_timeout")
+    }
     assert defaults == {"name": None, "retry_count": 3, "retry_delay": 0.2, "node_timeout": 0.05}
-    assert found["clock_drift_factor"].default == 0.01
+    assert parameters["clock_drift_factor"].default == 0.01
     assert list(inspect.signature(RedLock.lock).parameters) == ["self", "resource", "ttl_ms"]
     assert list(inspect.signature(RedLock.unlock).parameters) == ["self", "resource", "token"]
 
@@ -192,23 +196,23 @@ def test_signatures_and_defaults_match_documentation() -> None:
 def test_retry_count_and_retry_delay_apply_to_lock_method_but_not_acquire(
     engine_kind: str, pauses: list[float]
 ) -> None:
-    with ScriptedNode(answer=holding) as node:
+    with ScriptedNode(answer=reply_as_held) as node:
         manager = RedLock(
             [node.url], "name", retry=Retry(2, 5.0), retry_count=4, retry_delay=7.0, engine=engine_kind,
-            node_timeout=LIMIT, waiting="polling",
+            node_timeout=NODE_TIMEOUT, waiting="polling",
         )  # fmt: skip
-        assert manager.lock("order:1", 30_000) == REFUSED
-        assert tries_of(node) == 4
+        assert manager.lock("order:1", 30_000) == REFUSED_RESULT
+        assert attempt_count(node) == 4
         assert [round(pause + 0.4) for pause in pauses] == [7, 7, 7]
         pauses.clear()
         assert manager.acquire() is False
-        assert tries_of(node) == 6
+        assert attempt_count(node) == 6
         assert [round(pause + 0.4) for pause in pauses] == [5]
 
 
 def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
     with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
-        manager = RedLock([node.url], engine=engine_kind, node_timeout=LIMIT)
+        manager = RedLock([node.url], engine=engine_kind, node_timeout=NODE_TIMEOUT)
         for ttl_ms in (3, 700, 12_345, 86_400_000):
             if ttl_ms > 3:
                 manager.lock("order:1", ttl_ms)
@@ -223,15 +227,15 @@ def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
 @each_way
 def test_prefix_is_prepended_to_resource(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> None:
     manager = actors.classes.RedLock(
-        urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=LIMIT
+        urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=NODE_TIMEOUT
     )
-    found = manager.lock("order:1", 30_000)
-    assert found["token"]
-    all_answer(servers, [b"locks:order:1"], "KEYS", "*")
-    assert manager.extend("order:1", found["token"], 60_000) is True
-    ttl_is(servers, 60_000, "locks:order:1")
-    assert manager.unlock("order:1", found["token"]) is True
-    all_answer(servers, 0, "DBSIZE")
+    result = manager.lock("order:1", 30_000)
+    assert result["token"]
+    expect_all_reply(servers, [b"locks:order:1"], "KEYS", "*")
+    assert manager.extend("order:1", result["token"], 60_000) is True
+    expect_ttl(servers, 60_000, "locks:order:1")
+    assert manager.unlock("order:1", result["token"]) is True
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 @pytest.mark.parametrize(("dead", "granted"), [(1, True), (2, False)])
@@ -239,15 +243,17 @@ def test_custom_quorum_applies_to_lock_extend_and_unlock(
     engine_kind: str, valkeys: LocalNodes, dead: int, granted: bool
 ) -> None:
     servers = list(valkeys)
-    manager = RedLock(urls_of(servers), quorum=4, retry_count=1, engine=engine_kind, node_timeout=LIMIT)
+    manager = RedLock(
+        urls_of(servers), quorum=4, retry_count=1, engine=engine_kind, node_timeout=NODE_TIMEOUT
+    )
     for server in servers[:dead]:
         server.kill()
     if granted:
-        found = manager.lock("order:1", 30_000)
-        assert found["servers"] == 4
-        assert found["token"]
-        assert manager.extend("order:1", found["token"], 60_000) is True
-        assert manager.unlock("order:1", found["token"]) is True
+        result = manager.lock("order:1", 30_000)
+        assert result["servers"] == 4
+        assert result["token"]
+        assert manager.extend("order:1", result["token"], 60_000) is True
+        assert manager.unlock("order:1", result["token"]) is True
         return
     with pytest.raises(NodesUnavailable, match="needs 4"):
         manager.lock("order:1", 30_000)
@@ -260,9 +266,9 @@ def test_custom_quorum_applies_to_lock_extend_and_unlock(
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("verb", ["lock", "extend", "unlock"])
+@pytest.mark.parametrize("operation", ["lock", "extend", "unlock"])
 def test_node_timeout_applies_to_lock_extend_and_unlock(
-    engine_kind: str, servers: list[LocalNode], verb: str
+    engine_kind: str, servers: list[LocalNode], operation: str
 ) -> None:
     manager = RedLock(urls_of(servers), node_timeout=0.123, retry_count=1, engine=engine_kind)
     args: Any = {
@@ -272,13 +278,13 @@ def test_node_timeout_applies_to_lock_extend_and_unlock(
     }
     with paused(*servers):
         with pytest.raises((NodesUnavailable, ReleaseUnconfirmed), match="within 123 ms"):
-            getattr(manager, verb)(*args[verb])
-    all_answer(servers, 0, "DBSIZE")
+            getattr(manager, operation)(*args[operation])
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
 def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
-    manager = RedLock((url for url in urls_of(servers)), engine=engine_kind, node_timeout=LIMIT)
+    manager = RedLock((url for url in urls_of(servers)), engine=engine_kind, node_timeout=NODE_TIMEOUT)
     assert [node.port for node in manager.nodes] == [server.port for server in servers]
     assert manager.lock("order:1", 30_000)["validity"]
 
@@ -301,15 +307,15 @@ def test_unnamed_redlock_rejects_acquire_and_is_never_held(
             with lock:
                 entered = True
 
-        for verb in (
+        for operation in (
             lock.acquire,
             lambda lock=lock: lock.acquire(blocking=False, token="token"),
             lock.locked,
             enter,
         ):
-            text = refused(ValueError, verb)
-            assert NAMELESS in text
-            assert "lock(), unlock() and extend()" in text  # what to do instead
+            text = error_message(ValueError, operation)
+            assert NO_NAME_MESSAGE in text
+            assert "lock(), unlock() and extend()" in text  # the message names the alternative
         assert not entered
         for change in (lock.release, lock.reacquire, lambda lock=lock: lock.extend(5)):
             with pytest.raises(LockNotOwned) as caught:
@@ -326,62 +332,64 @@ def test_unnamed_redlock_rejects_acquire_and_is_never_held(
 
 def test_empty_name_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     for name in ("", b""):
-        assert "name" in refused(ValueError, RedLock, [silent.url], name, engine=engine_kind)
+        assert "name" in error_message(ValueError, RedLock, [silent.url], name, engine=engine_kind)
 
 
 # ---- with a name: both styles side by side ----
 
 
 def test_acquire_and_manager_lock_on_same_name_exclude_each_other(
-    named: RedLock, servers: list[LocalNode]
+    named_lock: RedLock, servers: list[LocalNode]
 ) -> None:
-    with named:
-        assert named.lock("name", 30_000) == REFUSED
-        assert named.owned()
-        other = named.lock("another", 30_000)
+    with named_lock:
+        assert named_lock.lock("name", 30_000) == REFUSED_RESULT
+        assert named_lock.owned()
+        other = named_lock.lock("another", 30_000)
         assert other["validity"]
-    found = named.lock("name", 30_000)
-    assert found["token"]
-    assert named.acquire(blocking=False) is False
-    assert named.locked() is True
-    assert not named.held  # `lock` returns a token, but gives the object no lease
+    result = named_lock.lock("name", 30_000)
+    assert result["token"]
+    assert named_lock.acquire(blocking=False) is False
+    assert named_lock.locked() is True
+    assert not named_lock.held  # `lock` returns a token, but gives the object no lease
     with pytest.raises(LockNotOwned):
-        named.release()
-    assert named.unlock("name", found["token"]) is True
+        named_lock.release()
+    assert named_lock.unlock("name", result["token"]) is True
     assert other["token"]
-    assert named.unlock("another", other["token"]) is True
-    all_answer(servers, 0, "DBSIZE")
+    assert named_lock.unlock("another", other["token"]) is True
+    expect_all_reply(servers, 0, "DBSIZE")
 
 
-def test_held_lock_can_be_extended_and_released_by_token(named: RedLock, servers: list[LocalNode]) -> None:
-    named.acquire()
-    assert named.lease is not None
-    token = named.lease.token
-    all_answer(servers, token, "GET", "name")
-    assert named.extend("name", token, 60_000) is True
-    ttl_is(servers, 60_000, "name")
-    assert 9 < named.left() < 10  # the object's own lease does not change
-    assert InBackground(lambda: named.unlock("name", token)).result() is True
+def test_held_lock_can_be_extended_and_released_by_token(
+    named_lock: RedLock, servers: list[LocalNode]
+) -> None:
+    named_lock.acquire()
+    assert named_lock.lease is not None
+    token = named_lock.lease.token
+    expect_all_reply(servers, token, "GET", "name")
+    assert named_lock.extend("name", token, 60_000) is True
+    expect_ttl(servers, 60_000, "name")
+    assert 9 < named_lock.left() < 10  # the object's own lease does not change
+    assert InBackground(lambda: named_lock.unlock("name", token)).result() is True
     with pytest.raises(LockLost):
-        named.release()
+        named_lock.release()
 
 
 @each_way
 def test_extend_accepts_both_named_lock_and_manager_signatures(
-    named: RedLock, servers: list[LocalNode]
+    named_lock: RedLock, servers: list[LocalNode]
 ) -> None:
-    named.acquire()
-    found = named.lock("order:1", 10_000)
-    token = found["token"]
+    named_lock.acquire()
+    result = named_lock.lock("order:1", 10_000)
+    token = result["token"]
     assert token
-    assert named.extend(10) is True
-    ttl_is(servers, 20_000, "name")
-    assert named.extend(7, True) is True
-    assert named.extend(additional_time=7, replace_ttl=True) is True
-    assert named.extend(replace_ttl=True, additional_time=7) is True
-    ttl_is(servers, 7_000, "name")
-    assert 4 < named.left() < 7
-    ttl_is(servers, 10_000, "order:1")  # the other lock does not change
+    assert named_lock.extend(10) is True
+    expect_ttl(servers, 20_000, "name")
+    assert named_lock.extend(7, True) is True
+    assert named_lock.extend(additional_time=7, replace_ttl=True) is True
+    assert named_lock.extend(replace_ttl=True, additional_time=7) is True
+    expect_ttl(servers, 7_000, "name")
+    assert 4 < named_lock.left() < 7
+    expect_ttl(servers, 10_000, "order:1")  # the other lock does not change
     for ttl_ms, args, options in (
         (60_000, ("order:1", token, 60_000), {}),
         (50_000, (b"order:1", token.encode(), 50_000), {}),
@@ -389,19 +397,19 @@ def test_extend_accepts_both_named_lock_and_manager_signatures(
         (30_000, ("order:1",), {"ttl_ms": 30_000, "token": token}),
         (20_000, (), {"ttl_ms": 20_000, "token": token, "resource": "order:1"}),
     ):
-        verb: Any = named.extend
-        assert verb(*args, **options) is True
-        ttl_is(servers, ttl_ms, "order:1")
-    ttl_is(servers, 7_000, "name")
-    assert named.extend("order:1", "wrong", 99_000) is False
-    assert named.extend("name", token, 99_000) is False
-    named.release()
+        operation: Any = named_lock.extend
+        assert operation(*args, **options) is True
+        expect_ttl(servers, ttl_ms, "order:1")
+    expect_ttl(servers, 7_000, "name")
+    assert named_lock.extend("order:1", "wrong", 99_000) is False
+    assert named_lock.extend("name", token, 99_000) is False
+    named_lock.release()
     with pytest.raises(LockNotOwned):
-        named.extend(5)
-    assert named.extend("order:1", token, 5_000) is True
+        named_lock.extend(5)
+    assert named_lock.extend("order:1", token, 5_000) is True
 
 
-MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
+MISMATCHED_ARGUMENTS: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
     ((), {}, "additional_time"),
     (("order:1",), {}, "token"),
     ((b"order:1",), {}, "token"),
@@ -433,15 +441,15 @@ MIXED_UP: list[tuple[tuple[Any, ...], dict[str, Any], str]] = [
 ]
 
 
-@pytest.mark.parametrize(("args", "options", "told"), MIXED_UP)
+@pytest.mark.parametrize(("args", "options", "expected_text"), MISMATCHED_ARGUMENTS)
 def test_extend_with_mismatched_arguments_raises_type_error(
-    engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], told: str
+    engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], expected_text: str
 ) -> None:
-    """Each is a TypeError that names the argument, before anything is sent."""
+    """Each call raises a TypeError that names the argument, before anything is sent."""
     with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
-        lock: Any = RedLock([node.url], "name", 10, engine=engine_kind, node_timeout=LIMIT)
+        lock: Any = RedLock([node.url], "name", 10, engine=engine_kind, node_timeout=NODE_TIMEOUT)
         lock.acquire()
-        assert told in refused(TypeError, lock.extend, *args, **options)
+        assert expected_text in error_message(TypeError, lock.extend, *args, **options)
         assert len(node.received()) == 1
         assert 9 < lock.left() < 10
         lock.release()
@@ -453,80 +461,84 @@ def test_extend_with_mismatched_arguments_raises_type_error(
 @each_way
 def test_invalid_ttl_ms_is_rejected(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
     manager = actors.classes.RedLock([silent.url], engine=engine_kind)
-    for value, error in NO_TTLS:
-        assert "ttl_ms" in refused(error, manager.lock, "order:1", value)
-        assert "ttl_ms" in refused(error, manager.lock, resource="order:1", ttl_ms=value)
-        assert "ttl_ms" in refused(error, manager.extend, "order:1", "token", value)
-        assert "ttl_ms" in refused(error, manager.extend, resource="order:1", token="token", ttl_ms=value)
+    for value, error in INVALID_TTLS:
+        assert "ttl_ms" in error_message(error, manager.lock, "order:1", value)
+        assert "ttl_ms" in error_message(error, manager.lock, resource="order:1", ttl_ms=value)
+        assert "ttl_ms" in error_message(error, manager.extend, "order:1", "token", value)
+        assert "ttl_ms" in error_message(
+            error, manager.extend, resource="order:1", token="token", ttl_ms=value
+        )
 
 
 def test_ttl_not_longer_than_clock_drift_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     manager = RedLock([silent.url], clock_drift_factor=0.9, engine=engine_kind)
-    for verb in (
+    for operation in (
         lambda ttl_ms: manager.lock("order:1", ttl_ms),
         lambda ttl_ms: manager.extend("order:1", "token", ttl_ms),
     ):
-        assert "no validity" in refused(ValueError, verb, 20)
+        assert "no validity" in error_message(ValueError, operation, 20)
 
 
 def test_invalid_name_or_resource_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
     manager = RedLock([silent.url], engine=engine_kind)
-    for name, error in NO_NAMES:
-        assert "name" in refused(error, manager.lock, name, 30_000)
-        assert "name" in refused(error, manager.unlock, name, "token")
-        assert "name" in refused(error, manager.extend, resource=name, token="token", ttl_ms=30_000)
+    for name, error in INVALID_NAMES:
+        assert "name" in error_message(error, manager.lock, name, 30_000)
+        assert "name" in error_message(error, manager.unlock, name, "token")
+        assert "name" in error_message(error, manager.extend, resource=name, token="token", ttl_ms=30_000)
         if name is not None:
-            assert "name" in refused(error, RedLock, [silent.url], name, engine=engine_kind)
+            assert "name" in error_message(error, RedLock, [silent.url], name, engine=engine_kind)
 
 
 def test_invalid_constructor_arguments_are_rejected(silent: ScriptedNode) -> None:
     nodes = [silent.url]
     value: Any
     error: type[Exception]
-    for value, error in NO_COUNTS:
-        assert "retry_count" in refused(error, RedLock, nodes, retry_count=value)
-    for value, error in NO_PAUSES:
-        assert "retry_delay" in refused(error, RedLock, nodes, retry_delay=value)
-    for value, error in NO_SECONDS:
-        assert "node_timeout" in refused(error, RedLock, nodes, node_timeout=value)
+    for value, error in INVALID_COUNTS:
+        assert "retry_count" in error_message(error, RedLock, nodes, retry_count=value)
+    for value, error in INVALID_DELAYS:
+        assert "retry_delay" in error_message(error, RedLock, nodes, retry_delay=value)
+    for value, error in INVALID_DURATIONS:
+        assert "node_timeout" in error_message(error, RedLock, nodes, node_timeout=value)
     factors: list[tuple[Any, type[Exception]]] = [
         (-0.01, ValueError), (1, ValueError), (2, ValueError), (math.nan, ValueError), (math.inf, ValueError),
         (True, TypeError), ("0.01", TypeError), (None, TypeError),
     ]  # fmt: skip
     for value, error in factors:
-        assert "clock_drift_factor" in refused(error, RedLock, nodes, clock_drift_factor=value)
+        assert "clock_drift_factor" in error_message(error, RedLock, nodes, clock_drift_factor=value)
     prefixes: list[tuple[Any, type[Exception]]] = [
         (None, TypeError), (1, TypeError), ("\ud800", ValueError), ("x" * 65_537, ValueError),
     ]  # fmt: skip
     for value, error in prefixes:
-        assert "prefix" in refused(error, RedLock, nodes, prefix=value)  # also without a name
+        assert "prefix" in error_message(error, RedLock, nodes, prefix=value)  # also without a name
     for value in (0, 2, True, "1"):
-        refused(ValueError if type(value) is int else TypeError, RedLock, nodes, quorum=value)
-    refused(ValueError, RedLock, [])
-    refused(TypeError, RedLock, silent.url)
-    refused(ValueError, RedLock, nodes, engine="fast")
+        error_message(ValueError if type(value) is int else TypeError, RedLock, nodes, quorum=value)
+    error_message(ValueError, RedLock, [])
+    error_message(TypeError, RedLock, silent.url)
+    error_message(ValueError, RedLock, nodes, engine="fast")
 
 
 def test_missing_or_extra_arguments_raise_type_error(engine_kind: str, silent: ScriptedNode) -> None:
     manager: Any = RedLock([silent.url], engine=engine_kind)
-    refused(TypeError, manager.lock, "order:1")
-    refused(TypeError, manager.lock, "order:1", 30_000, 3)
-    refused(TypeError, manager.lock, "order:1", ttl=30_000)
-    refused(TypeError, manager.unlock, "order:1")
-    refused(TypeError, manager.unlock, {"resource": "order:1", "token": "token"})
+    error_message(TypeError, manager.lock, "order:1")
+    error_message(TypeError, manager.lock, "order:1", 30_000, 3)
+    error_message(TypeError, manager.lock, "order:1", ttl=30_000)
+    error_message(TypeError, manager.unlock, "order:1")
+    error_message(TypeError, manager.unlock, {"resource": "order:1", "token": "token"})
 
 
 def test_errors_derive_from_lock_error_and_name_resource(engine_kind: str, valkeys: LocalNodes) -> None:
     servers = list(valkeys)[:3]
-    manager = RedLock(urls_of(servers), prefix="p:", retry_count=1, engine=engine_kind, node_timeout=LIMIT)
+    manager = RedLock(
+        urls_of(servers), prefix="p:", retry_count=1, engine=engine_kind, node_timeout=NODE_TIMEOUT
+    )
     for server in servers:
         server.kill()
-    for verb in (
+    for operation in (
         lambda: manager.lock("order:1", 30_000),
         lambda: manager.extend("order:1", "token", 30_000),
         lambda: manager.unlock("order:1", "token"),
     ):
         with pytest.raises(LockError) as caught:
-            verb()
+            operation()
         assert caught.value.lock_name == "p:order:1"
         assert "'p:order:1'" in str(caught.value)

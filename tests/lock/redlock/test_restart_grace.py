@@ -23,7 +23,7 @@ from tests.support.time_checks import check_of_time
 
 NAME = "name"
 LEASE = 2.0 * SLACK
-TOO_YOUNG = "it would grant the lock, but has restarted within restart_grace"
+WITHIN_GRACE_MESSAGE = "it would grant the lock, but has restarted within restart_grace"
 
 
 def restart(server: LocalNode) -> None:
@@ -32,7 +32,7 @@ def restart(server: LocalNode) -> None:
     server.start(empty=True)
 
 
-def granted(lock: Any) -> bool:
+def try_acquire(lock: Any) -> bool:
     """Try to acquire the lock; False also if the nodes are unavailable."""
     try:
         return bool(lock.acquire())
@@ -47,30 +47,30 @@ def test_restart_with_data_loss_allows_two_holders_only_without_restart_grace(
     engine_kind: str, api: str, valkeys: LocalNodes, grace: float | None
 ) -> None:
     """Three of five nodes have the token. One of them restarts, and forms a quorum with the other two."""
-    with Field(valkeys, 5, 0, "killed", engine_kind, api == "tasks") as field:
+    with Field(valkeys, 5, 0, "killed", engine_kind, api == "tasks") as faulty_nodes:
         options: dict[str, Any] = {"restart_grace": grace, "node_timeout": 1.0 * SLACK}
-        first = field.lock(NAME, LEASE, quorum=5, **options)
-        second = field.lock(NAME, LEASE, **options)
-        eventually(lambda: granted(first), 3 * LEASE + 2, "all servers are old enough")
+        first = faulty_nodes.lock(NAME, LEASE, quorum=5, **options)
+        second = faulty_nodes.lock(NAME, LEASE, **options)
+        eventually(lambda: try_acquire(first), 3 * LEASE + 2, "all servers are old enough")
         engine = first._lock_engine
         eventually(lambda: not engine.pending(first.lease.token), what="all servers have answered")
         for server in list(valkeys)[3:]:
             raw(server, "DEL", NAME)
         restart(valkeys[2])
-        twice = False
-        while not twice and first.left() > LEASE / 2:
-            twice = granted(second)
+        second_acquired = False
+        while not second_acquired and first.left() > LEASE / 2:
+            second_acquired = try_acquire(second)
         held = first.held
         if grace is not None:
-            assert not (twice and held)
+            assert not (second_acquired and held)
 
         with check_of_time(LockLost):
             assert held, "the machine is too slow to tell"
             if grace is None:
-                assert twice
+                assert second_acquired
             else:
                 first.release()
-                assert granted(second)  # four servers have been up for long enough
+                assert try_acquire(second)  # four servers have been up for long enough
             second.release()
 
 
@@ -79,7 +79,7 @@ def test_server_within_restart_grace_can_refuse_but_not_grant(engine_kind: str, 
     lock = RedLock([server.url for server in valkeys], NAME, 10, restart_grace=3600, **options)
     with pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
-    assert set(caught.value.causes.values()) == {TOO_YOUNG}
+    assert set(caught.value.causes.values()) == {WITHIN_GRACE_MESSAGE}
     for server in valkeys:
         eventually(lambda server=server: raw(server, "DBSIZE") == 0)  # type: ignore[misc]
         raw(server, "SET", NAME, "somebody else's")
@@ -91,15 +91,15 @@ def test_server_within_restart_grace_can_refuse_but_not_grant(engine_kind: str, 
 def test_single_server_grants_locks_again_after_restart_grace(
     engine_kind: str, valkeys: LocalNodes, lock_type: str
 ) -> None:
-    """A waiter acquires the lock then, and the other operations work."""
+    """After the grace period a waiter acquires the lock, and the other operations work."""
     server = valkeys[0]
     restart(server)
     started = time.monotonic()
     if lock_type == "Locker":
         locker = Locker(server.url, engine=engine_kind, restart_grace=0.5)
-        with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
+        with pytest.raises(NodesUnavailable, match=WITHIN_GRACE_MESSAGE):
             locker.acquire(NAME, 0.5, retry_times=1)
-        token = eventually(lambda: got(locker), 5)
+        token = eventually(lambda: try_acquire_key(locker), 5)
         assert token
         assert time.monotonic() - started > 0.5
         assert locker.release(NAME, token)
@@ -118,7 +118,7 @@ def test_single_server_grants_locks_again_after_restart_grace(
     assert waiting.result()
 
 
-def got(locker: Locker) -> str | None:
+def try_acquire_key(locker: Locker) -> str | None:
     try:
         return locker.acquire(NAME, 0.5, retry_times=1)
     except NodesUnavailable:
@@ -149,7 +149,9 @@ def test_acquire_raises_if_server_does_not_report_uptime(engine_kind: str, valke
             lock.acquire()
     finally:
         raw(server, "ACL", "DELUSER", "shy")
-    with ScriptedNode(answer=lambda argv: age_or(argv, b"+young\r\n"), background=handshake) as scripted:
+    with ScriptedNode(
+        answer=lambda argv: reply_with_uptime(argv, b"+young\r\n"), background=handshake
+    ) as scripted:
         lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
         with pytest.raises(NodesUnavailable, match="does not tell its uptime"):
             lock.acquire()
@@ -159,15 +161,15 @@ def test_acquire_raises_if_server_does_not_report_uptime(engine_kind: str, valke
 @pytest.mark.parametrize("uptime", [b":-5\r\n", b":0\r\n", b":10\r\n", b":9223372036854775807\r\n"])
 def test_restart_grace_uses_reported_uptime_minus_one_second(engine_kind: str, clock, uptime: bytes) -> None:
     """The server reports whole seconds."""
-    with ScriptedNode(answer=lambda argv: age_or(argv, uptime), background=handshake) as scripted:
+    with ScriptedNode(answer=lambda argv: reply_with_uptime(argv, uptime), background=handshake) as scripted:
         lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
         if len(uptime) < 8:
-            with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
+            with pytest.raises(NodesUnavailable, match=WITHIN_GRACE_MESSAGE):
                 lock.acquire()
             lock.locked()  # so that the undo has been answered
             clock(0.1 if uptime == b":10\r\n" else 10.1)  # real time passes as well
             if uptime != b":10\r\n":  # otherwise a slow machine may have used up the rest
-                assert not granted(lock)
+                assert not try_acquire(lock)
                 lock.locked()
             clock(0.9)
         assert lock.acquire()
@@ -175,20 +177,20 @@ def test_restart_grace_uses_reported_uptime_minus_one_second(engine_kind: str, c
         redbolt.close()
 
 
-def age_or(argv: Argv, uptime: bytes) -> bytes:
+def reply_with_uptime(argv: Argv, uptime: bytes) -> bytes:
     if b"uptime_in_seconds" in b" ".join(argv):
         return uptime
     return b"+OK\r\n" if argv[0] == b"SET" else b":1\r\n"
 
 
 def test_restart_grace_applies_to_custom_connection_class(valkeys: LocalNodes) -> None:
-    class Own(redis.Connection):
+    class CustomConnection(redis.Connection):
         pass
 
     server = valkeys[0]
-    pool = redis.ConnectionPool(connection_class=Own, host=server.host, port=server.port)
+    pool = redis.ConnectionPool(connection_class=CustomConnection, host=server.host, port=server.port)
     lock = redbolt.Lock(redis.Redis(connection_pool=pool), NAME, 10, restart_grace=3600, blocking=False)
-    with pytest.raises(NodesUnavailable, match=TOO_YOUNG):
+    with pytest.raises(NodesUnavailable, match=WITHIN_GRACE_MESSAGE):
         lock.acquire()
     pool.disconnect()
 
@@ -210,7 +212,9 @@ def test_invalid_restart_grace_is_rejected(grace: Any, raised: type[Exception], 
 
 
 def test_uptime_is_not_queried_without_restart_grace(engine_kind: str) -> None:
-    with ScriptedNode(answer=lambda argv: age_or(argv, error("ERR no")), background=handshake) as scripted:
+    with ScriptedNode(
+        answer=lambda argv: reply_with_uptime(argv, error("ERR no")), background=handshake
+    ) as scripted:
         with redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind):
             pass
         assert not any(b"uptime" in word for one in scripted.received() for word in one.argv)

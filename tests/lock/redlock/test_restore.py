@@ -62,7 +62,7 @@ def hold_everywhere(actors, servers, style):
 
 @pytest.fixture
 def pace_clock(monkeypatch):
-    """The time that limits restores passes only by ``pace_clock(seconds)``."""
+    """Freeze the clock that rate-limits restores. Only ``pace_clock(seconds)`` advances it."""
     moves = [restore_throttle.now_ns()]
     monkeypatch.setattr(restore_throttle, "now_ns", lambda: sum(moves))
     return lambda seconds: moves.append(int(seconds * 1e9))

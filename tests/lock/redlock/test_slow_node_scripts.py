@@ -1,4 +1,4 @@
-"""A node that always answers after the quorum still gets to know the scripts, and so gets the key."""
+"""A node that always replies after the quorum still has the scripts reloaded, and so still gets the key."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ def test_slow_node_misses_only_one_write_after_script_flush(engine_of, valkeys, 
             await result
         assert votes.verdict == GRANTED
 
-    async def write_before_it_answers(sender, key: bytes) -> None:
+    async def write_while_node_is_paused(sender, key: bytes) -> None:
         slow.pause()
         await write(sender, key, 2)
         slow.resume()
-        await ask_all_async(servers, "PING")  # its late reply has been read
+        await ask_all_async(servers, "PING")  # make sure that the late reply has been read
 
     async def main() -> None:
         sender = Asker(engine).line if on_loop else engine
         await write(sender, b"first", 3)
         raw(slow, "SCRIPT", "FLUSH")
 
-        await write_before_it_answers(sender, b"second")
-        await write_before_it_answers(sender, b"third")
+        await write_while_node_is_paused(sender, b"second")
+        await write_while_node_is_paused(sender, b"third")
         assert raw(slow, "HKEYS", "third") == [b"owner of third"]
 
         raw(slow, "CONFIG", "RESETSTAT")

@@ -38,7 +38,7 @@ async def try_leader(urls, name):
         return me.leads
 
 
-TRIES = {
+ACQUIRE_CALLS = {
     "non-blocking": lambda urls, name: api.RedLock(urls, name, 30).acquire(blocking=False),
     "own token": lambda urls, name: api.RedLock(urls, name, 30).acquire(blocking=False, token=urls[0] + name),
     "zero timeout": lambda urls, name: api.RedLock(urls, name, 30).acquire(blocking_timeout=0),
@@ -55,13 +55,15 @@ TRIES = {
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("call", TRIES)
+@pytest.mark.parametrize("call", ACQUIRE_CALLS)
 def test_simultaneous_acquires_have_one_winner(simulate, call):
     winners = []
 
     async def scenario(zones):
         for number in range(100):
-            results = await asyncio.gather(*(TRIES[call](urls, f"job:{number}") for urls in zones.clients))
+            results = await asyncio.gather(
+                *(ACQUIRE_CALLS[call](urls, f"job:{number}") for urls in zones.clients)
+            )
             winners.append(sum(map(bool, results)))
             await asyncio.sleep(1)
 
@@ -92,26 +94,26 @@ def test_contended_acquire_fails_in_one_round_trip_or_two_if_a_server_lost_key(s
 # Each holder yields the step that keeps its lease alive between two restarts.
 
 
-async def renewal():
+async def wait_for_renewal():
     await asyncio.sleep(11)
 
 
-async def idle(urls):
+async def hold_idle(urls):
     async with api.RedLock(urls, "job"):
-        yield renewal
+        yield wait_for_renewal
 
 
-async def extends(urls):
+async def hold_by_extend(urls):
     async with api.RedLock(urls, "job") as lock:
         yield lambda: lock.extend(30)
 
 
-async def extends_fixed_lease(urls):
+async def hold_by_reacquire(urls):
     async with api.RedLock(urls, "job", 30) as lock:
         yield lock.reacquire
 
 
-async def reenters(urls):
+async def hold_by_reentry(urls):
     async def step():
         async with lock:
             pass
@@ -120,51 +122,62 @@ async def reenters(urls):
         yield step
 
 
-async def manager(urls):
+async def hold_by_manager(urls):
     token = (await api.RedLock(urls).lock("job", 30_000))["token"]
     yield lambda: api.RedLock(urls).extend("job", token, 30_000)
     assert await api.RedLock(urls).unlock("job", token)
 
 
-async def locker(urls):
+async def hold_by_locker(urls):
     token = await api.Locker(urls).acquire("job")
     yield lambda: api.Locker(urls).extend("job", token, 30)
     assert await api.Locker(urls).release("job", token)
 
 
-async def resumes(urls):
+async def hold_by_resume(urls):
     lock = api.RedLock(urls, "job", 30)
     async with lock.resume(await api.Locker(urls).acquire("job")):
         yield lock.reacquire
 
 
-async def leads(urls):
+async def hold_as_leader(urls):
     async with api.leader(urls, "job") as me:
         assert await me.wait()
-        yield renewal
+        yield wait_for_renewal
         assert me.leads
 
 
-async def runs_job(urls, decorate=lambda urls: api.once(urls, "job", every=3600)):
+async def hold_in_job(urls, decorate=lambda urls: api.once(urls, "job", every=3600)):
     @decorate(urls)
     async def work():
         return await done.wait()
 
     done = asyncio.Event()
     running = asyncio.create_task(work())
-    yield renewal
+    yield wait_for_renewal
     done.set()
     assert await running
 
 
-def runs_locked(urls):
-    return runs_job(urls, lambda urls: api.locked(urls, "job"))
+def hold_in_locked_function(urls):
+    return hold_in_job(urls, lambda urls: api.locked(urls, "job"))
 
 
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize(
     "holder",
-    [idle, extends, extends_fixed_lease, reenters, manager, locker, resumes, leads, runs_job, runs_locked],
+    [
+        hold_idle,
+        hold_by_extend,
+        hold_by_reacquire,
+        hold_by_reentry,
+        hold_by_manager,
+        hold_by_locker,
+        hold_by_resume,
+        hold_as_leader,
+        hold_in_job,
+        hold_in_locked_function,
+    ],
 )
 def test_lease_survives_rolling_restart_with_data_loss(simulate, holder):
     async def scenario(zones):

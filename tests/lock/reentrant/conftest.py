@@ -7,31 +7,31 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import Ear, Spot
+from tests.lock.reentrant.helpers import LockServer, Subscriber
 from tests.support.clients import HasAddress
 
 
 @pytest.fixture
-def spot(engine_kind: str, valkey: LocalNode, actors) -> Spot:
+def lock_server(engine_kind: str, valkey: LocalNode, actors) -> LockServer:
     """A Valkey server, for tests that do not depend on the kind of server."""
-    return Spot(valkey, engine_kind, actors.classes)
+    return LockServer(valkey, engine_kind, actors.classes)
 
 
 @pytest.fixture
-def any_spot(engine_kind: str, node: LocalNode, actors) -> Spot:
+def any_server(engine_kind: str, node: LocalNode, actors) -> LockServer:
     """Each kind of server in turn."""
-    return Spot(node, engine_kind, actors.classes)
+    return LockServer(node, engine_kind, actors.classes)
 
 
 @pytest.fixture
-def listen() -> Iterator[Callable[[HasAddress, str], Ear]]:
-    """Subscribe to a channel of a server: ``listen(node, channel)``."""
-    made: list[Ear] = []
+def subscribe() -> Iterator[Callable[[HasAddress, str], Subscriber]]:
+    """Subscribe to a channel of a server: ``subscribe(node, channel)``."""
+    subscribers: list[Subscriber] = []
 
-    def make(node: HasAddress, channel: str) -> Ear:
-        made.append(Ear(node, channel))
-        return made[-1]
+    def make(node: HasAddress, channel: str) -> Subscriber:
+        subscribers.append(Subscriber(node, channel))
+        return subscribers[-1]
 
     yield make
-    for one in made:
+    for one in subscribers:
         one.close()

@@ -13,17 +13,17 @@ from tests.support.clients import Client, HasAddress, raw
 from tests.support.resp import parse_command, reply_length
 
 
-class Ear:
+class Subscriber:
     """A subscriber to a pub/sub channel."""
 
     def __init__(self, node: HasAddress, channel: str) -> None:
         self._node, self._channel = node, channel
         self._client = Client(node)
-        said = self._client.ask("SUBSCRIBE", channel)
-        self._buffer = said[reply_length(said) :]  # a message may follow the reply
+        received = self._client.ask("SUBSCRIBE", channel)
+        self._buffer = received[reply_length(received) :]  # a message may follow the reply
 
-    def heard(self) -> list[bytes]:
-        """The messages since the last call, with all that were published before this call."""
+    def new_messages(self) -> list[bytes]:
+        """Return all messages that were published between the previous call and this one."""
         raw(self._node, "PUBLISH", self._channel, "end of this look")
         messages: list[bytes] = []
         while True:
@@ -45,7 +45,7 @@ class Ear:
 
 
 @dataclass
-class Spot:
+class LockServer:
     """One server and one kind of engine."""
 
     node: LocalNode
@@ -56,10 +56,10 @@ class Spot:
         """Make a lock. Each call makes another object."""
         return self.classes.ReentrantLock(self.node.url, name, timeout, engine=self.engine_kind, **options)
 
-    def stranger(
+    def other_client_lock(
         self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
     ) -> ReentrantLock:
-        """A lock of another holder: the process cannot tell that this address is the same server."""
+        """Make a lock of another holder, through an address that the process takes for another server."""
         url = self.node.url.replace("//127.0.0.1:", "//127.1:")
         return self.classes.ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
 
@@ -75,9 +75,9 @@ class Spot:
         """The hold counts of all owners."""
         return [int(count) for count in self.holders(name).values()]
 
-    def lives(self, least: float, most: float, name: str | bytes = "name") -> None:
+    def assert_ttl(self, min_seconds: float, max_seconds: float, name: str | bytes = "name") -> None:
         """Check the TTL of the key, in seconds."""
-        assert least * 1000 <= raw(self.node, "PTTL", name) <= most * 1000
+        assert min_seconds * 1000 <= raw(self.node, "PTTL", name) <= max_seconds * 1000
 
     def locks(self) -> list[bytes]:
         """The names of all keys except latches, which are deleted a little later."""
@@ -94,7 +94,7 @@ def owner_of(lock: ReentrantLock) -> bytes:
     return lock.lease.token
 
 
-VERBS: dict[str, Callable[[ReentrantLock], object]] = {
+OPERATIONS: dict[str, Callable[[ReentrantLock], object]] = {
     "release": lambda lock: lock.release(),
     "extend": lambda lock: lock.extend(1),
     "reacquire": lambda lock: lock.reacquire(),

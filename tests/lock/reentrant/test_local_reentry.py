@@ -16,8 +16,8 @@ LEASE = 600
 
 
 @pytest.fixture
-def local(spot):
-    return partial(spot.lock, timeout=LEASE, confirm_reentry=False)
+def local_lock(lock_server):
+    return partial(lock_server.lock, timeout=LEASE, confirm_reentry=False)
 
 
 def scripts_run(node):
@@ -50,10 +50,10 @@ def test_nested_acquire_and_release_send_no_commands(actors, engine_kind, valkey
 
 
 @each_way
-def test_nested_acquire_does_not_reset_lease(local, clock):
-    with local() as lock:
+def test_nested_acquire_does_not_reset_lease(local_lock, clock):
+    with local_lock() as lock:
         clock(LEASE / 2)
-        with local(timeout=LEASE - 1):
+        with local_lock(timeout=LEASE - 1):
             assert lock.left() < LEASE / 2
         assert lock.left() < LEASE / 2
 
@@ -68,68 +68,74 @@ def test_nested_acquire_does_not_reset_lease(local, clock):
     ],
     ids=["longer lease", "renewal", "longer max_hold"],
 )
-def test_nested_acquire_contacts_server_if_it_needs_longer_lease_or_renewal(spot, local, outer, inner):
-    with local(**outer) as lock:
-        with local(**inner):
-            assert spot.counts() == [2]
-        assert spot.counts() == [1]
+def test_nested_acquire_contacts_server_if_it_needs_longer_lease_or_renewal(
+    lock_server, local_lock, outer, inner
+):
+    with local_lock(**outer) as lock:
+        with local_lock(**inner):
+            assert lock_server.counts() == [2]
+        assert lock_server.counts() == [1]
         assert lock.left() < LEASE
         assert lock.lease.renewed == bool(outer)
 
 
-def test_nested_acquire_with_same_max_hold_is_counted_locally(spot, local):
-    lock = local(renew=True, max_hold=2 * LEASE)
+def test_nested_acquire_with_same_max_hold_is_counted_locally(lock_server, local_lock):
+    lock = local_lock(renew=True, max_hold=2 * LEASE)
     with lock, lock:
-        assert spot.counts() == [1]
+        assert lock_server.counts() == [1]
 
 
-def test_shortened_lease_is_restored_by_nested_lock(local):
-    with local() as lock:
+def test_shortened_lease_is_restored_by_nested_lock(local_lock):
+    with local_lock() as lock:
         lock.extend(60, replace_ttl=True)
         with lock:
             assert lock.left() > 60
 
 
 @each_way
-def test_server_hold_count_excludes_local_reentries_in_mixed_nesting(spot, local):
-    default = spot.lock(timeout=LEASE)
-    with default, local():
-        with default, local():
-            assert (default.hold_count, spot.counts()) == (4, [2])
-        assert spot.counts() == [1]
-    assert spot.locks() == []
+def test_server_hold_count_excludes_local_reentries_in_mixed_nesting(lock_server, local_lock):
+    default = lock_server.lock(timeout=LEASE)
+    with default, local_lock():
+        with default, local_lock():
+            assert (default.hold_count, lock_server.counts()) == (4, [2])
+        assert lock_server.counts() == [1]
+    assert lock_server.locks() == []
 
 
 @each_way
-def test_extend_in_nested_block_persists_after_block_exits(spot, local):
-    with local() as lock:
+def test_extend_in_nested_block_persists_after_block_exits(lock_server, local_lock):
+    with local_lock() as lock:
         with lock:
             lock.extend(LEASE)
-        assert spot.counts() == [1]
+        assert lock_server.counts() == [1]
         assert lock.left() > LEASE
-        spot.lives(LEASE + 1, 2 * LEASE)
+        lock_server.assert_ttl(LEASE + 1, 2 * LEASE)
 
 
-def test_out_of_order_releases_keep_lock_and_stop_renewal_with_last_renewing_hold(spot, local):
-    outer, renewed, fixed = local(renew=True), local(timeout=300, renew=True), local(timeout=100)
+def test_out_of_order_releases_keep_lock_and_stop_renewal_with_last_renewing_hold(lock_server, local_lock):
+    outer, renewed, fixed = (
+        local_lock(renew=True),
+        local_lock(timeout=300, renew=True),
+        local_lock(timeout=100),
+    )
     for lock in outer, renewed, fixed:
         assert lock.acquire()
 
     outer.release()
-    assert spot.counts() == [1]
+    assert lock_server.counts() == [1]
     assert fixed.lease.renewed
     renewed.release()
     assert not fixed.lease.renewed
     fixed.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
 @each_way
-def test_expired_lease_is_not_reentered(spot, local, clock):
-    lock = local()
+def test_expired_lease_is_not_reentered(lock_server, local_lock, clock):
+    lock = local_lock()
     assert lock.acquire()
-    spot.ask("DEL", "name")
-    spot.ask("HSET", "name", "another holder", 1)
+    lock_server.ask("DEL", "name")
+    lock_server.ask("HSET", "name", "another holder", 1)
     clock(LEASE)
 
     assert not lock.acquire(blocking=False)
@@ -138,9 +144,9 @@ def test_expired_lease_is_not_reentered(spot, local, clock):
 
 
 @each_way
-def test_expiry_calls_nested_on_lost_and_fails_nested_release(local, clock):
+def test_expiry_calls_nested_on_lost_and_fails_nested_release(local_lock, clock):
     reasons = queue.SimpleQueue()
-    outer, inner = local(), local(on_lost=lambda lease, reason: reasons.put(reason))
+    outer, inner = local_lock(), local_lock(on_lost=lambda lease, reason: reasons.put(reason))
     assert outer.acquire()
     assert inner.acquire()
 
@@ -152,10 +158,10 @@ def test_expiry_calls_nested_on_lost_and_fails_nested_release(local, clock):
 
 
 @each_way
-def test_deleted_key_is_reported_by_final_release(spot, local):
-    lock = local()
+def test_deleted_key_is_reported_by_final_release(lock_server, local_lock):
+    lock = local_lock()
     assert lock.acquire()
-    spot.ask("DEL", "name")
+    lock_server.ask("DEL", "name")
     with lock:
         assert lock.hold_count == 2
 
@@ -163,12 +169,12 @@ def test_deleted_key_is_reported_by_final_release(spot, local):
         lock.release()
 
 
-def test_waiter_gets_lock_only_after_final_release(spot, local, background):
-    lock = local()
+def test_waiter_gets_lock_only_after_final_release(lock_server, local_lock, background):
+    lock = local_lock()
 
     def wait():
         with lock:
-            return lock.hold_count, spot.counts()
+            return lock.hold_count, lock_server.counts()
 
     with lock:
         with lock:
@@ -178,23 +184,23 @@ def test_waiter_gets_lock_only_after_final_release(spot, local, background):
     assert waiter.result(60) == (1, [1])
 
 
-def test_transaction_commits_only_if_nested_holds_are_released(spot, local):
-    lock = local()
+def test_transaction_commits_only_if_nested_holds_are_released(lock_server, local_lock):
+    lock = local_lock()
     with lock.transaction("data") as transaction, lock:
         transaction.set("data", "first")
     with pytest.raises(LockError, match="not released"), lock.transaction("data"):
         lock.acquire()
 
-    assert spot.ask("GET", "data") == b"first"
-    assert spot.counts() == []
+    assert lock_server.ask("GET", "data") == b"first"
+    assert lock_server.counts() == []
 
 
-def test_confirm_reentry_from_connect_applies_to_decorator_without_warning(spot, caplog):
+def test_confirm_reentry_from_connect_applies_to_decorator_without_warning(lock_server, caplog):
     warn_once.cache_clear()
-    factory = redbolt.connect(spot.node.url, confirm_reentry=False)
+    factory = redbolt.connect(lock_server.node.url, confirm_reentry=False)
     reentrant = factory.locked("name", lock_class=redbolt.ReentrantLock)
 
-    assert reentrant(reentrant(lambda: spot.counts()))() == [1]
+    assert reentrant(reentrant(lambda: lock_server.counts()))() == [1]
 
     factory.locked("plain")(lambda: None)()
     factory.lock("plain")
@@ -211,16 +217,16 @@ def test_non_reentrant_lock_warns_about_confirm_reentry(valkey, caplog, kind):
     assert "confirm_reentry has no effect" in caplog.text
 
 
-def test_pickle_contains_confirm_reentry_only_if_set(spot, local):
-    assert b"confirm_reentry" not in pickle.dumps(spot.lock())
-    copy = pickle.loads(pickle.dumps(local()))
+def test_pickle_contains_confirm_reentry_only_if_set(lock_server, local_lock):
+    assert b"confirm_reentry" not in pickle.dumps(lock_server.lock())
+    copy = pickle.loads(pickle.dumps(local_lock()))
     with copy, copy:
-        assert spot.counts() == [1]
+        assert lock_server.counts() == [1]
 
 
 @pytest.mark.parametrize("confirm_reentry", [True, False])
-def test_adopted_lease_is_still_renewed_after_nested_block(spot, confirm_reentry):
-    fixed, renewed = spot.lock(), spot.lock(timeout=None, confirm_reentry=confirm_reentry)
+def test_adopted_lease_is_still_renewed_after_nested_block(lock_server, confirm_reentry):
+    fixed, renewed = lock_server.lock(), lock_server.lock(timeout=None, confirm_reentry=confirm_reentry)
     assert fixed.acquire()
     lease = fixed.lease
     lease.hand_over()

@@ -1,4 +1,4 @@
-"""ReentrantLock: acquiring it again, releasing it, and queries."""
+"""ReentrantLock: re-entry, release and queries."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import VERBS, Ear, Spot, owner_of
+from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
 from tests.support.actors import Actors, each_way, each_way_and_loop
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
@@ -19,96 +19,98 @@ from tests.support.scripted import ScriptedNode
 
 
 @pytest.fixture
-def ear(valkey: LocalNode, listen: Callable[[HasAddress, str], Ear]) -> Ear:
+def subscriber(valkey: LocalNode, subscribe: Callable[[HasAddress, str], Subscriber]) -> Subscriber:
     """A subscriber to the channel of the lock "name"."""
-    return listen(valkey, "redisson_lock__channel:{name}")
+    return subscribe(valkey, "redisson_lock__channel:{name}")
 
 
-# ---- acquiring it again ----
+# ---- re-entry ----
 
 
 @each_way_and_loop
-def test_holder_can_reenter_through_another_lock_object(spot: Spot) -> None:
-    first, second = spot.lock(), spot.lock()
+def test_holder_can_reenter_through_another_lock_object(lock_server: LockServer) -> None:
+    first, second = lock_server.lock(), lock_server.lock()
     first.acquire()
     assert second.held  # the thread holds the lock, not the object
     second.acquire()
     assert (first.hold_count, second.hold_count) == (2, 2)
-    assert spot.counts() == [2]
+    assert lock_server.counts() == [2]
     assert owner_of(first) == owner_of(second)
     first.release()
     first.release()  # any object can release any hold of the thread
     assert (first.hold_count, second.hold_count) == (0, 0)
-    assert spot.locks() == []
+    assert lock_server.locks() == []
     with pytest.raises(LockNotOwned):
         second.release()
 
 
 @each_way_and_loop
-def test_nested_with_blocks_release_lock_only_at_outermost_exit(spot: Spot, ear: Ear) -> None:
-    outer, inner = spot.lock(), spot.lock()
+def test_nested_with_blocks_release_lock_only_at_outermost_exit(
+    lock_server: LockServer, subscriber: Subscriber
+) -> None:
+    outer, inner = lock_server.lock(), lock_server.lock()
     with outer as entered:
         assert entered is outer
         with inner:
             with outer:
-                assert spot.counts() == [3]
-            assert spot.counts() == [2]
-        assert ear.heard() == []
-        assert spot.counts() == [1]
+                assert lock_server.counts() == [3]
+            assert lock_server.counts() == [2]
+        assert subscriber.new_messages() == []
+        assert lock_server.counts() == [1]
         assert outer.hold_count == 1
-    assert ear.heard() == [b"0"]
-    assert spot.locks() == []
+    assert subscriber.new_messages() == [b"0"]
+    assert lock_server.locks() == []
 
 
 @each_way
-def test_exception_in_nested_with_block_releases_one_hold(spot: Spot) -> None:
-    lock = spot.lock()
+def test_exception_in_nested_with_block_releases_one_hold(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
     with lock:
         with pytest.raises(KeyError, match="own") as caught:
             with lock:
                 raise KeyError("the body's own")
         assert not hasattr(caught.value, "__notes__")
         assert lock.hold_count == 1
-        assert spot.counts() == [1]
-    assert spot.locks() == []
+        assert lock_server.counts() == [1]
+    assert lock_server.locks() == []
 
 
 @each_way
 @pytest.mark.parametrize(("first", "second"), [(10, 60), (60, 10)])
 def test_reentry_and_partial_release_reset_ttl_to_longest_active_timeout(
-    spot: Spot, first: float, second: float, clock: Callable[[float], None]
+    lock_server: LockServer, first: float, second: float, clock: Callable[[float], None]
 ) -> None:
     """The lease is as long as the longest one that the open holds asked for."""
     longest = max(first, second)
-    one, other = spot.lock(timeout=first), spot.lock(timeout=second)
+    one, other = lock_server.lock(timeout=first), lock_server.lock(timeout=second)
 
-    def lives(length: float) -> None:
-        spot.lives(length - 4, length)
+    def assert_ttl(length: float) -> None:
+        lock_server.assert_ttl(length - 4, length)
         assert length * 0.99 - 4 < one.left() <= length * 0.99 - 0.002
         assert one.left() == pytest.approx(other.left(), abs=0.5)
 
     one.acquire()
-    lives(first)
+    assert_ttl(first)
     other.acquire()
-    lives(longest)
-    spot.ask("PEXPIRE", "name", 3000)
+    assert_ttl(longest)
+    lock_server.ask("PEXPIRE", "name", 3000)
     clock(5)
     one.acquire()
-    lives(longest)
+    assert_ttl(longest)
     other.release()
-    lives(first)
-    spot.ask("PEXPIRE", "name", 3000)
+    assert_ttl(first)
+    lock_server.ask("PEXPIRE", "name", 3000)
     one.release()
-    lives(first)
+    assert_ttl(first)
     one.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
 @each_way_and_loop
-def test_other_threads_cannot_acquire_held_lock(spot: Spot) -> None:
-    lock = spot.lock()
+def test_other_threads_cannot_acquire_held_lock(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
     with lock:
-        for other in (lock, spot.lock()):
+        for other in (lock, lock_server.lock()):
             assert elsewhere(lambda other=other: other.hold_count) == 0  # type: ignore[misc]
             assert elsewhere(lambda other=other: other.held) is False  # type: ignore[misc]
             assert elsewhere(lambda other=other: other.lease) is None  # type: ignore[misc]
@@ -116,26 +118,26 @@ def test_other_threads_cannot_acquire_held_lock(spot: Spot) -> None:
             assert elsewhere(other.owned) is False
             assert elsewhere(other.locked) is True
             assert elsewhere(lambda other=other: other.acquire(blocking=False)) is False  # type: ignore[misc]
-        assert spot.holders() == {owner_of(lock): b"1"}
+        assert lock_server.holders() == {owner_of(lock): b"1"}
 
     def whole_cycle() -> int:
         with lock, lock:
             return lock.hold_count
 
     assert elsewhere(whole_cycle) == 2
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
-def test_other_client_in_same_thread_cannot_acquire_or_release(spot: Spot) -> None:
-    lock, stranger = spot.lock(), spot.stranger()
-    for holder, other in ((lock, stranger), (stranger, lock)):
+def test_other_client_in_same_thread_cannot_acquire_or_release(lock_server: LockServer) -> None:
+    lock, other_client_lock = lock_server.lock(), lock_server.other_client_lock()
+    for holder, other in ((lock, other_client_lock), (other_client_lock, lock)):
         with holder:
             assert not other.held
             assert other.hold_count == 0
             assert other.acquire(blocking=False) is False
             with pytest.raises(LockNotOwned):
                 other.release()
-            assert spot.holders() == {owner_of(holder): b"1"}
+            assert lock_server.holders() == {owner_of(holder): b"1"}
 
 
 def test_two_engines_exclude_each_other(valkey: LocalNode) -> None:
@@ -147,9 +149,9 @@ def test_two_engines_exclude_each_other(valkey: LocalNode) -> None:
             assert elsewhere(partial(other.acquire, blocking=False)) is False
 
 
-def test_lock_of_dead_thread_stays_held_until_key_expires(spot: Spot) -> None:
+def test_lock_of_dead_thread_stays_held_until_key_expires(lock_server: LockServer) -> None:
     """No other thread is mistaken for the holder, not even one with the same thread id."""
-    lock = spot.lock()
+    lock = lock_server.lock()
     seen: list[tuple[int, bool]] = []
 
     def body() -> None:
@@ -160,10 +162,10 @@ def test_lock_of_dead_thread_stays_held_until_key_expires(spot: Spot) -> None:
         thread.start()
         thread.join()
     assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
-    assert spot.counts() == [1]
-    spot.ask("PEXPIRE", "name", 1)
+    assert lock_server.counts() == [1]
+    lock_server.ask("PEXPIRE", "name", 1)
     eventually(lambda: lock.acquire(blocking=False), 1, "its lease has ended")
-    assert spot.holders() == {owner_of(lock): b"1"}
+    assert lock_server.holders() == {owner_of(lock): b"1"}
     lock.release()
 
 
@@ -171,51 +173,51 @@ def test_lock_of_dead_thread_stays_held_until_key_expires(spot: Spot) -> None:
 
 
 @each_way
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("operation", OPERATIONS)
 def test_release_or_extend_of_unheld_lock_raises_without_connecting(
-    engine_kind: str, actors: Actors, verb: str
+    engine_kind: str, actors: Actors, operation: str
 ) -> None:
     with ScriptedNode() as node:
         lock = actors.classes.ReentrantLock(node.url, "name", engine=engine_kind)
         with pytest.raises(LockNotOwned, match="not held by this caller") as caught:
-            VERBS[verb](lock)
+            OPERATIONS[operation](lock)
         assert type(caught.value) is LockNotOwned
         assert (lock.held, lock.left(), lock.hold_count, lock.lease) == (False, 0.0, 0, None)
         assert lock.owned() is False
         assert repr(lock).startswith("<ReentrantLock b'name' on ")
-        assert node.peers == []  # not even a connection
+        assert node.peers == []  # no connection was opened
 
 
 @each_way
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("operation", OPERATIONS)
 def test_release_or_extend_by_other_thread_raises_and_keeps_hold_count(
-    spot: Spot, monitor: Monitor, verb: str
+    lock_server: LockServer, monitor: Monitor, operation: str
 ) -> None:
-    with spot.lock() as lock:
-        with spot.lock():
+    with lock_server.lock() as lock:
+        with lock_server.lock():
             monitor.seen()
-            for other in (lock, spot.lock()):
+            for other in (lock, lock_server.lock()):
                 with pytest.raises(LockNotOwned) as caught:
-                    elsewhere(lambda other=other: VERBS[verb](other))  # type: ignore[misc]
+                    elsewhere(lambda other=other: OPERATIONS[operation](other))  # type: ignore[misc]
                 assert type(caught.value) is LockNotOwned
             assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
-            assert spot.counts() == [2]
+            assert lock_server.counts() == [2]
             assert lock.hold_count == 2
 
 
-def test_with_block_raises_lock_not_owned_after_manual_release(spot: Spot) -> None:
+def test_with_block_raises_lock_not_owned_after_manual_release(lock_server: LockServer) -> None:
     with pytest.raises(LockNotOwned):
-        with spot.lock() as lock:
+        with lock_server.lock() as lock:
             lock.release()
     with pytest.raises(LockNotOwned):
         with lock:
             with lock:
                 lock.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
-def test_partial_release_restarts_lease(spot: Spot, clock: Callable[[float], None]) -> None:
-    lock = spot.lock(timeout=5)
+def test_partial_release_restarts_lease(lock_server: LockServer, clock: Callable[[float], None]) -> None:
+    lock = lock_server.lock(timeout=5)
     lock.acquire()
     lock.acquire()
     clock(4)
@@ -234,34 +236,34 @@ def test_partial_release_restarts_lease(spot: Spot, clock: Callable[[float], Non
 
 
 @each_way
-def test_extend_and_reacquire_keep_hold_count(spot: Spot) -> None:
-    lock, other = spot.lock(timeout=10), spot.lock(timeout=20)
+def test_extend_and_reacquire_keep_hold_count(lock_server: LockServer) -> None:
+    lock, other = lock_server.lock(timeout=10), lock_server.lock(timeout=20)
     lock.acquire()
     lock.acquire()
     assert lock.extend(30, replace_ttl=True) is True
-    spot.lives(27, 30)
-    assert spot.counts() == [2]
+    lock_server.assert_ttl(27, 30)
+    assert lock_server.counts() == [2]
     assert 26 < lock.left() <= 30 * 0.99 - 0.002
     assert lock.extend(30) is True
-    spot.lives(55, 60.01)
-    assert spot.counts() == [2]
+    lock_server.assert_ttl(55, 60.01)
+    assert lock_server.counts() == [2]
     assert lock.reacquire() is True
-    spot.lives(8, 10)
+    lock_server.assert_ttl(8, 10)
     assert other.reacquire() is True  # with the lease length of this object
-    spot.lives(18, 20)
-    assert spot.counts() == [2]
+    lock_server.assert_ttl(18, 20)
+    assert lock_server.counts() == [2]
     assert lock.hold_count == 2
     lock.release()
-    assert spot.counts() == [1]
+    assert lock_server.counts() == [1]
     lock.extend(5)
-    assert spot.counts() == [1]
+    assert lock_server.counts() == [1]
     lock.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
-def test_clock_drift_of_extended_lease_still_applies_after_reentry(spot: Spot) -> None:
-    """Also after the count has changed, which begins the lease anew with what is left of the extension."""
-    lock = spot.lock(timeout=10)
+def test_clock_drift_of_extended_lease_still_applies_after_reentry(lock_server: LockServer) -> None:
+    """A change of the hold count restarts the lease with the remainder of the extension."""
+    lock = lock_server.lock(timeout=10)
     lock.acquire()
     lock.extend(10_000, replace_ttl=True)
     lock.acquire()
@@ -272,33 +274,33 @@ def test_clock_drift_of_extended_lease_still_applies_after_reentry(spot: Spot) -
 
 
 @each_way
-def test_locked_and_owned_reflect_server_state(any_spot: Spot) -> None:
-    lock, stranger = any_spot.lock(), any_spot.stranger()
+def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
+    lock, other_client_lock = any_server.lock(), any_server.other_client_lock()
     assert not lock.locked()
     assert not lock.owned()
     with lock, lock:
         assert lock.locked()
         assert lock.owned()
-        assert stranger.locked()
-        assert not stranger.owned()
-        any_spot.ask("DEL", "name")
+        assert other_client_lock.locked()
+        assert not other_client_lock.owned()
+        any_server.ask("DEL", "name")
         assert lock.held  # this does not ask the server
         assert not lock.locked()
         assert not lock.owned()
-        any_spot.ask("HSET", "name", "somebody else", 1)
+        any_server.ask("HSET", "name", "somebody else", 1)
         assert lock.locked()
         assert not lock.owned()
-        any_spot.ask("DEL", "name")
-        any_spot.ask("HSET", "name", owner_of(lock), 2)
+        any_server.ask("DEL", "name")
+        any_server.ask("HSET", "name", owner_of(lock), 2)
         assert lock.owned()
 
 
 @each_way
-@pytest.mark.parametrize("verb", VERBS)
+@pytest.mark.parametrize("operation", OPERATIONS)
 def test_lock_is_lost_when_validity_expires_even_if_key_exists(
-    spot: Spot, verb: str, clock: Callable[[float], None]
+    lock_server: LockServer, operation: str, clock: Callable[[float], None]
 ) -> None:
-    lock = spot.lock(timeout=10)
+    lock = lock_server.lock(timeout=10)
     lock.acquire()
     lock.acquire()
     assert 9 < lock.left() <= 10 - 0.1 - 0.002
@@ -306,21 +308,21 @@ def test_lock_is_lost_when_validity_expires_even_if_key_exists(
     assert not lock.held
     assert lock.hold_count == 0
     assert not lock.owned()
-    assert spot.counts() == [2]
-    if verb != "release":
+    assert lock_server.counts() == [2]
+    if operation != "release":
         with pytest.raises(LockLost):
-            VERBS[verb](lock)
+            OPERATIONS[operation](lock)
     with pytest.raises(LockLost):
         lock.release()  # a partial release of a lease that has ended
     assert lock.lease is None
-    eventually(lambda: spot.locks() == [], 1, "what was left of it is taken back")
+    eventually(lambda: lock_server.locks() == [], 1, "what was left of it is taken back")
 
 
 @each_way
 def test_with_block_raises_lock_lost_and_deletes_key_after_local_expiry(
-    spot: Spot, clock: Callable[[float], None]
+    lock_server: LockServer, clock: Callable[[float], None]
 ) -> None:
     with pytest.raises(LockLost, match="was lost while its block ran: it ran out"):
-        with spot.lock(timeout=5):
+        with lock_server.lock(timeout=5):
             clock(5)  # only the local clock moves: the key is still there, but the lease is over
-    assert spot.locks() == []
+    assert lock_server.locks() == []

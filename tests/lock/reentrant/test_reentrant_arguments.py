@@ -6,57 +6,57 @@ from typing import Any
 
 import pytest
 
-from tests.lock.reentrant.helpers import Spot, owner_of
+from tests.lock.reentrant.helpers import LockServer, owner_of
 from tests.support.actors import Actors, each_way
 from tests.support.monitor import Monitor
 from tests.support.scripted import ScriptedNode
 
 
 @each_way
-def test_custom_token_is_stored_as_owner_and_allows_reentry(any_spot: Spot) -> None:
-    lock = any_spot.lock()
+def test_custom_token_is_stored_as_owner_and_allows_reentry(any_server: LockServer) -> None:
+    lock = any_server.lock()
     for token in ("mine", b"mine", "ключ 🔑", b"\x00\r\n\xff"):
         owner = token.encode() if isinstance(token, str) else token
         assert lock.acquire(token=token) is True
-        assert any_spot.holders() == {owner: b"1"}
+        assert any_server.holders() == {owner: b"1"}
         assert lock.acquire(token=token) is True
         assert lock.acquire() is True
-        assert any_spot.holders() == {owner: b"3"}
+        assert any_server.holders() == {owner: b"3"}
         assert lock.owned()
         assert lock.extend(1)
         for _ in range(3):
             lock.release()
-        assert any_spot.locks() == []
+        assert any_server.locks() == []
 
 
 @each_way
 @pytest.mark.parametrize("token", ["another", b"another"])
 def test_nested_acquire_with_different_token_raises_value_error(
-    spot: Spot, monitor: Monitor, token: str | bytes
+    lock_server: LockServer, monitor: Monitor, token: str | bytes
 ) -> None:
     for own in (None, "mine"):
-        lock = spot.lock()
+        lock = lock_server.lock()
         assert lock.acquire(token=own)
         monitor.seen()
         with pytest.raises(ValueError, match=r"holds the lock already.*with a different token"):
             lock.acquire(token=token)
         assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
         assert lock.hold_count == 1
-        assert spot.holders() == {owner_of(lock): b"1"}
+        assert lock_server.holders() == {owner_of(lock): b"1"}
         lock.release()
 
 
-def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
-    spot.ask("HSET", "name", "mine", 1)
-    spot.ask("PEXPIRE", "name", 60_000)
-    assert spot.lock().acquire(blocking=False, token="mine") is False
-    assert spot.holders() == {b"mine": b"1"}
-    spot.lives(50, 60)
+def test_acquire_fails_if_its_token_already_owns_the_key(lock_server: LockServer) -> None:
+    lock_server.ask("HSET", "name", "mine", 1)
+    lock_server.ask("PEXPIRE", "name", 60_000)
+    assert lock_server.lock().acquire(blocking=False, token="mine") is False
+    assert lock_server.holders() == {b"mine": b"1"}
+    lock_server.assert_ttl(50, 60)
 
 
 @each_way
 @pytest.mark.parametrize(
-    ("arguments", "error", "said"),
+    ("arguments", "error", "message"),
     [
         ({"thread_local": False}, ValueError, "must be True: this lock belongs to the thread"),
         ({"thread_local": None}, TypeError, "thread_local"),
@@ -81,9 +81,9 @@ def test_acquire_fails_if_its_token_already_owns_the_key(spot: Spot) -> None:
     ],
 )
 def test_invalid_arguments_are_rejected_before_connecting(
-    engine_kind: str, actors: Actors, arguments: dict[str, Any], error: Any, said: str
+    engine_kind: str, actors: Actors, arguments: dict[str, Any], error: Any, message: str
 ) -> None:
     with ScriptedNode() as node:
-        with pytest.raises(error, match=said):
+        with pytest.raises(error, match=message):
             actors.classes.ReentrantLock(node.url, **({"name": "name", "engine": engine_kind} | arguments))
         assert node.peers == []

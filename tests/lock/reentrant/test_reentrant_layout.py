@@ -11,7 +11,7 @@ import pytest
 import redbolt
 from redbolt import LockTimeout, ReentrantLock
 from redbolt._engine.contract import MAX_KEY
-from tests.lock.reentrant.helpers import Ear, Spot, owner_of
+from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
 from tests.support.actors import each_way
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
@@ -20,8 +20,8 @@ from tests.support.scripted import ScriptedNode
 OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[\w.-]+/\d+:[1-9][0-9]*")
 
 
-class Unsent:
-    """The engine of a lock, which does not send the commands posted to it."""
+class PostInterceptor:
+    """Wraps a lock's engine, and records posted commands instead of sending them."""
 
     def __init__(self, lock: ReentrantLock) -> None:
         self._engine = lock._lock_engine
@@ -31,39 +31,39 @@ class Unsent:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._engine, name)
 
-    def post(self, *words: Any) -> None:
-        self.posted.append(words)
+    def post(self, *arguments: Any) -> None:
+        self.posted.append(arguments)
 
 
 # ---- the layout ----
 
 
-def test_lock_is_stored_as_hash_of_owner_to_hold_count(any_spot: Spot) -> None:
-    lock = any_spot.lock(timeout=5)
+def test_lock_is_stored_as_hash_of_owner_to_hold_count(any_server: LockServer) -> None:
+    lock = any_server.lock(timeout=5)
     assert lock.acquire() is True
-    assert any_spot.ask("KEYS", "*") == [b"name"]
-    assert any_spot.ask("TYPE", "name") == b"hash"
-    ((owner, count),) = any_spot.holders().items()
+    assert any_server.ask("KEYS", "*") == [b"name"]
+    assert any_server.ask("TYPE", "name") == b"hash"
+    ((owner, count),) = any_server.holders().items()
     assert OWNER.fullmatch(owner)
     assert owner == owner_of(lock)
     assert count == b"1"
-    any_spot.lives(3, 5)
+    any_server.assert_ttl(3, 5)
     assert lock.acquire() is True
-    assert any_spot.holders() == {owner: b"2"}
+    assert any_server.holders() == {owner: b"2"}
     lock.release()
-    assert any_spot.holders() == {owner: b"1"}
+    assert any_server.holders() == {owner: b"1"}
     lock.release()
-    assert any_spot.locks() == []
+    assert any_server.locks() == []
 
 
-def test_owner_is_client_id_plus_unique_number(spot: Spot) -> None:
+def test_owner_is_client_id_plus_unique_number(lock_server: LockServer) -> None:
     seen = []
-    for lock in (spot.lock(), spot.lock(), spot.lock("other")):
+    for lock in (lock_server.lock(), lock_server.lock(), lock_server.lock("other")):
         with lock:
             seen.append(owner_of(lock))
     assert len({owner.partition(b":")[0] for owner in seen}) == 1
     assert len(set(seen)) == 3
-    with spot.stranger() as lock:
+    with lock_server.other_client_lock() as lock:
         assert owner_of(lock).partition(b":")[0] != seen[0].partition(b":")[0]
 
 
@@ -94,57 +94,57 @@ NAMES = {
 
 @pytest.mark.parametrize("name", NAMES)
 def test_key_channel_and_unlock_latch_names_match_redisson(
-    spot: Spot, listen: Callable[[HasAddress, str], Ear], name: str
+    lock_server: LockServer, subscribe: Callable[[HasAddress, str], Subscriber], name: str
 ) -> None:
     channel, latch = NAMES[name]
-    ear = listen(spot.node, channel)
-    lock = spot.lock(name)
-    unsent = Unsent(lock)  # so the latch is not deleted
+    subscriber = subscribe(lock_server.node, channel)
+    lock = lock_server.lock(name)
+    interceptor = PostInterceptor(lock)  # so the latch is not deleted
     lock.acquire()
-    assert spot.ask("KEYS", "*") == [name.encode()]
+    assert lock_server.ask("KEYS", "*") == [name.encode()]
     lock.acquire()
     lock.release()
-    assert ear.heard() == []
-    assert spot.ask("KEYS", "*") == [name.encode()]
+    assert subscriber.new_messages() == []
+    assert lock_server.ask("KEYS", "*") == [name.encode()]
     lock.release()
-    assert ear.heard() == [b"0"]
-    (found,) = spot.ask("KEYS", "*")
-    assert found.startswith(latch.encode())
-    assert re.fullmatch(rb"[0-9a-f]{32}", found.removeprefix(latch.encode()))
-    assert spot.ask("GET", found) == b"1"
-    spot.lives(15, 20, found)
-    assert [words[1:] for words in unsent.posted] == [(found, ())]
+    assert subscriber.new_messages() == [b"0"]
+    (latch_key,) = lock_server.ask("KEYS", "*")
+    assert latch_key.startswith(latch.encode())
+    assert re.fullmatch(rb"[0-9a-f]{32}", latch_key.removeprefix(latch.encode()))
+    assert lock_server.ask("GET", latch_key) == b"1"
+    lock_server.assert_ttl(15, 20, latch_key)
+    assert [arguments[1:] for arguments in interceptor.posted] == [(latch_key, ())]
 
 
-def test_unlock_latch_is_deleted_soon_after_release(spot: Spot, monitor: Monitor) -> None:
-    lock = spot.lock()
+def test_unlock_latch_is_deleted_soon_after_release(lock_server: LockServer, monitor: Monitor) -> None:
+    lock = lock_server.lock()
     for _ in range(5):
         with lock:
             pass
-    assert spot.locks() == []
-    eventually(lambda: spot.ask("DBSIZE") == 0, 2, "no latch is left")
+    assert lock_server.locks() == []
+    eventually(lambda: lock_server.ask("DBSIZE") == 0, 2, "no latch is left")
     seen = monitor.seen()
-    made = [words[1] for words in seen if words[0] == ".SET"]
-    assert len(set(made)) == 5
-    assert [words[1] for words in seen if words[0] == "DEL"] == made
+    latch_keys = [arguments[1] for arguments in seen if arguments[0] == ".SET"]
+    assert len(set(latch_keys)) == 5
+    assert [arguments[1] for arguments in seen if arguments[0] == "DEL"] == latch_keys
 
 
-def test_each_release_uses_new_unlock_latch(spot: Spot) -> None:
-    lock = spot.lock()
-    Unsent(lock)
+def test_each_release_uses_new_unlock_latch(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
+    PostInterceptor(lock)
     for _ in range(5):
         with lock:
             pass
-    stranger = spot.stranger()
-    Unsent(stranger)
-    with stranger:
+    other_client_lock = lock_server.other_client_lock()
+    PostInterceptor(other_client_lock)
+    with other_client_lock:
         pass
-    assert spot.ask("DBSIZE") == 6
+    assert lock_server.ask("DBSIZE") == 6
 
 
-def test_lock_lifecycle_runs_expected_server_commands(spot: Spot, monitor: Monitor) -> None:
-    lock = spot.lock(timeout=5)
-    Unsent(lock)
+def test_lock_lifecycle_runs_expected_server_commands(lock_server: LockServer, monitor: Monitor) -> None:
+    lock = lock_server.lock(timeout=5)
+    PostInterceptor(lock)
     lock.acquire()
     owner = owner_of(lock).decode()
     lock.acquire()
@@ -155,9 +155,9 @@ def test_lock_lifecycle_runs_expected_server_commands(spot: Spot, monitor: Monit
     lock.release()
     lock.force_unlock()
     channel, latch = NAMES["name"]
-    seen = [words for words in monitor.seen() if words[0] not in ("EVAL", "EVALSHA", "KEYS")]
-    (found,) = spot.ask("KEYS", "*")
-    assert found.startswith(latch.encode())
+    seen = [arguments for arguments in monitor.seen() if arguments[0] not in ("EVAL", "EVALSHA", "KEYS")]
+    (latch_key,) = lock_server.ask("KEYS", "*")
+    assert latch_key.startswith(latch.encode())
     assert seen == [
         (".EXISTS", "name"),
         (".HSET", "name", owner, "1"),
@@ -175,30 +175,32 @@ def test_lock_lifecycle_runs_expected_server_commands(spot: Spot, monitor: Monit
         (".HSET", "name", owner, "1"),
         (".HDEL", "name", owner),
         (".PUBLISH", channel, "0"),
-        (".SET", found.decode(), "1", "PX", "20000"),
+        (".SET", latch_key.decode(), "1", "PX", "20000"),
         (".HLEN", "name"),
     ]
 
 
-def test_key_is_prefix_plus_name(spot: Spot, listen: Callable[[HasAddress, str], Ear]) -> None:
-    ear = listen(spot.node, "redisson_lock__channel:{locks:orders}")
-    with spot.lock("orders", prefix="locks:") as lock:
-        assert spot.ask("KEYS", "*") == [b"locks:orders"]
-        with spot.lock("locks:orders"):  # the same key
+def test_key_is_prefix_plus_name(
+    lock_server: LockServer, subscribe: Callable[[HasAddress, str], Subscriber]
+) -> None:
+    subscriber = subscribe(lock_server.node, "redisson_lock__channel:{locks:orders}")
+    with lock_server.lock("orders", prefix="locks:") as lock:
+        assert lock_server.ask("KEYS", "*") == [b"locks:orders"]
+        with lock_server.lock("locks:orders"):  # the same key
             assert lock.hold_count == 2
-    assert ear.heard() == [b"0"]
-    assert spot.locks() == []
+    assert subscriber.new_messages() == [b"0"]
+    assert lock_server.locks() == []
 
 
 @pytest.mark.parametrize("name", ["n" * 10, "{n" * 5])
-def test_name_length_limit_leaves_room_for_unlock_latch_key(spot: Spot, name: str) -> None:
+def test_name_length_limit_leaves_room_for_unlock_latch_key(lock_server: LockServer, name: str) -> None:
     room = MAX_KEY - len("redisson_unlock_latch::") - 32 - (0 if "{" in name else 2)
     prefix = "p" * (room - len(name))
-    with spot.lock(name, prefix=prefix):
-        assert spot.counts(prefix + name) == [1]
-    assert spot.locks() == []
+    with lock_server.lock(name, prefix=prefix):
+        assert lock_server.counts(prefix + name) == [1]
+    assert lock_server.locks() == []
     with pytest.raises(ValueError, match="too long"):
-        spot.lock(name, prefix=prefix + "p")
+        lock_server.lock(name, prefix=prefix + "p")
 
 
 # ---- other data under the name ----
@@ -213,36 +215,40 @@ DATA: dict[str, tuple[str, ...]] = {
 
 
 @each_way
-@pytest.mark.parametrize("found", DATA)
-def test_unrelated_data_at_lock_key_blocks_acquire_and_is_not_modified(any_spot: Spot, found: str) -> None:
-    any_spot.ask(*DATA[found])
-    before = any_spot.ask("DUMP", "name")
-    lock = any_spot.lock(blocking_timeout=0.03, sleep=0.01)
+@pytest.mark.parametrize("key_type", DATA)
+def test_unrelated_data_at_lock_key_blocks_acquire_and_is_not_modified(
+    any_server: LockServer, key_type: str
+) -> None:
+    any_server.ask(*DATA[key_type])
+    before = any_server.ask("DUMP", "name")
+    lock = any_server.lock(blocking_timeout=0.03, sleep=0.01)
     assert lock.acquire(blocking=False) is False
     assert lock.locked()
-    with pytest.raises(LockTimeout, match=f"its key holds a {found}"):
+    with pytest.raises(LockTimeout, match=f"its key holds a {key_type}"):
         with lock:
             pytest.fail("this block must not run")
-    if found != "hash":
+    if key_type != "hash":
         assert lock.force_unlock() is False
-    assert any_spot.ask("DUMP", "name") == before
-    assert any_spot.ask("PTTL", "name") == -1
+    assert any_server.ask("DUMP", "name") == before
+    assert any_server.ask("PTTL", "name") == -1
 
 
-def test_plain_and_reentrant_locks_with_same_name_exclude_each_other(any_spot: Spot) -> None:
-    ours = any_spot.lock()
-    plain = redbolt.Lock(any_spot.node.url, "name", 10, engine=any_spot.engine_kind)
+def test_plain_and_reentrant_locks_with_same_name_exclude_each_other(any_server: LockServer) -> None:
+    ours = any_server.lock()
+    plain = redbolt.Lock(any_server.node.url, "name", 10, engine=any_server.engine_kind)
     with plain:
         assert plain.lease is not None
         assert ours.acquire(blocking=False) is False
         assert ours.locked()
         assert ours.force_unlock() is False
-        assert any_spot.ask("GET", "name") == plain.lease.token
+        assert any_server.ask("GET", "name") == plain.lease.token
     with ours, ours:
         assert plain.acquire(blocking=False) is False
         assert plain.locked()
-        assert any_spot.holders() == {owner_of(ours): b"2"}
+        assert any_server.holders() == {owner_of(ours): b"2"}
         with pytest.raises(LockTimeout, match="its key holds a hash"):
-            with redbolt.Lock(any_spot.node.url, "name", 10, 0.01, True, 0.02, engine=any_spot.engine_kind):
+            with redbolt.Lock(
+                any_server.node.url, "name", 10, 0.01, True, 0.02, engine=any_server.engine_kind
+            ):
                 pytest.fail("this block must not run")
-    eventually(lambda: any_spot.locks() == [])  # the watchdog gives up the waiter's place in the queue
+    eventually(lambda: any_server.locks() == [])  # the watchdog removes the waiter's queue entry

@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import Spot
+from tests.lock.reentrant.helpers import LockServer
 
 
 @pytest.fixture
-def spot(engine_kind: str, valkey: LocalNode) -> Spot:
+def lock_server(engine_kind: str, valkey: LocalNode) -> LockServer:
     """A Valkey server, for tests that do not depend on the kind of server."""
-    return Spot(valkey, engine_kind)
+    return LockServer(valkey, engine_kind)
 
 
 @pytest.fixture
-def any_spot(engine_kind: str, node: LocalNode) -> Spot:
+def any_server(engine_kind: str, node: LocalNode) -> LockServer:
     """Each kind of server in turn."""
-    return Spot(node, engine_kind)
+    return LockServer(node, engine_kind)

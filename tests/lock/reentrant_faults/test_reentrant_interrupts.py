@@ -21,8 +21,8 @@ import pytest
 from redbolt import LockNotOwned, NodesUnavailable, ReentrantLock
 from redbolt._lock.sync import SyncLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import Spot, owner_of
-from tests.lock.test_interrupts import Instruction, Interrupt, interrupted
+from tests.lock.reentrant.helpers import LockServer, owner_of
+from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
 from tests.support.clients import BRIEF, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.programs import main
@@ -33,71 +33,81 @@ from tests.support.time_checks import check_of_time
 # ---- interrupts at each bytecode position ----
 
 
-def some(
-    prepare: Callable[[str], ReentrantLock], verb: Callable[[ReentrantLock], object], most: int = 100
+def interrupt_points(
+    prepare: Callable[[str], ReentrantLock],
+    operation: Callable[[ReentrantLock], object],
+    max_engine_points: int = 100,
 ) -> list[Instruction]:
-    """All places that the call reaches, but at most ``most`` of those inside the pure engine."""
+    """Return the points at which the call can be interrupted, sampling those inside the pure engine."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         lock = prepare("first")
-        with Interrupt() as nowhere:
-            verb(lock)
+        with Interrupt() as dry_run:
+            operation(lock)
         lock.force_unlock()
-    inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
+    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
     assert len(outside) > 5
-    return [place for place in outside + random.sample(inside, min(most, len(inside))) if is_real(place)]
+    return [
+        point
+        for point in outside + random.sample(inside, min(max_engine_points, len(inside)))
+        if can_handle_signals(point)
+    ]
 
 
-def is_real(place: Instruction) -> bool:
+def can_handle_signals(point: Instruction) -> bool:
     """Whether signals are handled here: in a loop, that is at the jump back, not after the loop."""
-    code, offset, _ = place
+    code, offset, _ = point
     before = [one for one in dis.get_instructions(code) if one.offset < offset][-1]
     return not before.opname.startswith("JUMP_BACKWARD")
 
 
-def nothing_is_left(spot: Spot) -> None:
-    eventually(lambda: spot.locks() == [], 1, "no owner is left")
+def expect_no_locks(lock_server: LockServer) -> None:
+    eventually(lambda: lock_server.locks() == [], 1, "no owner is left")
 
 
-def free(spot: Spot, name: str) -> ReentrantLock:
-    return spot.lock(name, 30)
+def unheld_lock(lock_server: LockServer, name: str) -> ReentrantLock:
+    return lock_server.lock(name, 30)
 
 
-def once(spot: Spot, name: str) -> ReentrantLock:
-    lock = spot.lock(name, 30)
+def lock_held_once(lock_server: LockServer, name: str) -> ReentrantLock:
+    lock = lock_server.lock(name, 30)
     lock.acquire()
     return lock
 
 
-def twice(spot: Spot, name: str) -> ReentrantLock:
-    lock = once(spot, name)
+def lock_held_twice(lock_server: LockServer, name: str) -> ReentrantLock:
+    lock = lock_held_once(lock_server, name)
     lock.acquire()
     return lock
 
 
-ENTRIES = [ReentrantLock.acquire, ReentrantLock.__enter__]
-EXITS = [ReentrantLock.release, lambda lock: lock.__exit__(None, None, None)]
+ACQUIRE_METHODS = [ReentrantLock.acquire, ReentrantLock.__enter__]
+RELEASE_METHODS = [ReentrantLock.release, lambda lock: lock.__exit__(None, None, None)]
 
 
-@pytest.mark.parametrize("verb", ENTRIES)
+@pytest.mark.parametrize("operation", ACQUIRE_METHODS)
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_acquire(spot: Spot, verb: Callable[[ReentrantLock], object]) -> None:
-    for number, at in enumerate(some(lambda name: free(spot, name), verb)):
-        lock = free(spot, f"name {number}")
-        if interrupted(at, lambda lock=lock: verb(lock)):  # type: ignore[misc]
+def test_interrupted_reentrant_acquire_leaves_no_lease_or_key(
+    lock_server: LockServer, operation: Callable[[ReentrantLock], object]
+) -> None:
+    for number, at in enumerate(interrupt_points(lambda name: unheld_lock(lock_server, name), operation)):
+        lock = unheld_lock(lock_server, f"name {number}")
+        if run_with_interrupt(at, lambda lock=lock: operation(lock)):  # type: ignore[misc]
             assert (lock.lease, lock.hold_count) == (None, 0), at
         else:
             lock.release()
-    nothing_is_left(spot)
+    expect_no_locks(lock_server)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", ENTRIES)
-def test_an_interrupt_at_each_place_of_a_reentry(spot: Spot, verb: Callable[[ReentrantLock], object]) -> None:
-    for number, at in enumerate(some(lambda name: once(spot, name), verb)):
-        lock = once(spot, f"name {number}")
+@pytest.mark.parametrize("operation", ACQUIRE_METHODS)
+def test_interrupted_reentry_keeps_the_outer_hold(
+    lock_server: LockServer, operation: Callable[[ReentrantLock], object]
+) -> None:
+    for number, at in enumerate(interrupt_points(lambda name: lock_held_once(lock_server, name), operation)):
+        lock = lock_held_once(lock_server, f"name {number}")
         token = owner_of(lock)
-        if not interrupted(at, lambda lock=lock: verb(lock)):  # type: ignore[misc]
+        if not run_with_interrupt(at, lambda lock=lock: operation(lock)):  # type: ignore[misc]
             lock.release()
         elif lock.hold_count == 2 and at[0] is SyncLock.acquire.__code__:
             lock.release()  # the reentry is complete: no real signal is handled here
@@ -107,83 +117,85 @@ def test_an_interrupt_at_each_place_of_a_reentry(spot: Spot, verb: Callable[[Ree
         assert lock.owned()
         lock.release()
         assert lock.lease is None
-    nothing_is_left(spot)
+    expect_no_locks(lock_server)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", EXITS)
-def test_an_interrupt_at_each_place_of_a_partial_release(
-    spot: Spot, verb: Callable[[ReentrantLock], object]
+@pytest.mark.parametrize("operation", RELEASE_METHODS)
+def test_interrupted_partial_release_keeps_the_lock_owned(
+    lock_server: LockServer, operation: Callable[[ReentrantLock], object]
 ) -> None:
-    for number, at in enumerate(some(lambda name: twice(spot, name), verb)):
-        lock = twice(spot, f"name {number}")
-        through = not interrupted(at, lambda lock=lock: verb(lock))  # type: ignore[misc]
+    for number, at in enumerate(interrupt_points(lambda name: lock_held_twice(lock_server, name), operation)):
+        lock = lock_held_twice(lock_server, f"name {number}")
+        completed = not run_with_interrupt(at, lambda lock=lock: operation(lock))  # type: ignore[misc]
         count = lock.hold_count
-        assert count in ((1,) if through else (1, 2)), at
+        assert count in ((1,) if completed else (1, 2)), at
         assert lock.owned()
         for _ in range(count):
             lock.release()
         assert lock.lease is None
-    nothing_is_left(spot)
+    expect_no_locks(lock_server)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", EXITS)
-def test_an_interrupt_at_each_place_of_the_last_release(
-    spot: Spot, verb: Callable[[ReentrantLock], object]
+@pytest.mark.parametrize("operation", RELEASE_METHODS)
+def test_interrupted_final_release_can_be_retried(
+    lock_server: LockServer, operation: Callable[[ReentrantLock], object]
 ) -> None:
-    for number, at in enumerate(some(lambda name: once(spot, name), verb)):
-        lock = once(spot, f"name {number}")
-        if interrupted(at, lambda lock=lock: verb(lock)):  # type: ignore[misc]
+    for number, at in enumerate(interrupt_points(lambda name: lock_held_once(lock_server, name), operation)):
+        lock = lock_held_once(lock_server, f"name {number}")
+        if run_with_interrupt(at, lambda lock=lock: operation(lock)):  # type: ignore[misc]
             assert not lock.held or lock.owned(), at
             if lock.lease is not None:
-                lock.release()  # the release can be repeated
+                lock.release()  # the release can be retried
         assert not lock.held
         assert lock.lease is None
-    nothing_is_left(spot)
+    expect_no_locks(lock_server)
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place_of_an_inner_block_leaves_the_outer_holds(spot: Spot) -> None:
-    lock = free(spot, "name")
+def test_interrupted_inner_block_keeps_the_outer_holds(lock_server: LockServer) -> None:
+    lock = unheld_lock(lock_server, "name")
 
     def inner_block():
         with lock:
             pass
 
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
-        with lock, lock, Interrupt() as nowhere:
+        with lock, lock, Interrupt() as dry_run:
             inner_block()
-    places = [at for at in nowhere.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]
-    assert len(places) > 20
+    points = [at for at in dry_run.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]
+    assert len(points) > 20
 
     interrupts = 0
-    for at in filter(is_real, places):
+    for at in filter(can_handle_signals, points):
         lock.acquire()
         with lock:
-            interrupts += interrupted(at, inner_block)
+            interrupts += run_with_interrupt(at, inner_block)
             assert (lock.hold_count, lock.lease.blocks) == (2, 1), at
         lock.release()
-    assert interrupts > len(places) / 2
-    nothing_is_left(spot)
+    assert interrupts > len(points) / 2
+    expect_no_locks(lock_server)
 
 
-def test_an_interrupt_at_each_place_of_force_unlock(spot: Spot) -> None:
-    for number, at in enumerate(some(lambda name: twice(spot, name), ReentrantLock.force_unlock)):
-        lock = twice(spot, f"name {number}")
-        if interrupted(at, lock.force_unlock):
+def test_interrupted_force_unlock_can_be_retried(lock_server: LockServer) -> None:
+    for number, at in enumerate(
+        interrupt_points(lambda name: lock_held_twice(lock_server, name), ReentrantLock.force_unlock)
+    ):
+        lock = lock_held_twice(lock_server, f"name {number}")
+        if run_with_interrupt(at, lock.force_unlock):
             lock.force_unlock()
         assert lock.lease is None
         assert lock.hold_count == 0
-    nothing_is_left(spot)
+    expect_no_locks(lock_server)
 
 
 # ---- interrupts at random moments ----
 
 
-def run(scenario: str, **arguments: Any) -> Any:
+def run_scenario(scenario: str, **arguments: Any) -> Any:
     """Run a scenario of this module in a separate process, and return its result."""
-    ran = subprocess.run(
+    process = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -194,47 +206,47 @@ def run(scenario: str, **arguments: Any) -> Any:
         text=True,
         timeout=60 * SLACK,
     )
-    assert (ran.returncode, ran.stderr) == (0, ""), ran.stdout + ran.stderr
-    return json.loads(ran.stdout)
+    assert (process.returncode, process.stderr) == (0, ""), process.stdout + process.stderr
+    return json.loads(process.stdout)
 
 
 def check_and_release(lock: ReentrantLock, before: int, number: int) -> list[str]:
     """Release a lock that had ``before`` holds before an interrupted call. Returns the errors."""
-    wrong = []
+    violations = []
     count = lock.hold_count
     if count > before + 1 or (count and not lock.owned()):
-        wrong.append(f"{number}: it claims {count} holds")
+        violations.append(f"{number}: it claims {count} holds")
     try:
         for _ in range(max(1, count)):
             lock.release()
     except LockNotOwned as problem:
         if type(problem) is not LockNotOwned or count:
-            wrong.append(f"{number}: {problem!r}")
+            violations.append(f"{number}: {problem!r}")
     if lock.held or lock.lease is not None:
-        wrong.append(f"{number}: still claimed")
-    return wrong
+        violations.append(f"{number}: still claimed")
+    return violations
 
 
 def interrupt_anything(url: str, engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt calls at random moments. Returns the errors, and how many interrupts came during a call."""
 
-    def strike(number: int, frame: object) -> None:
-        signal.setitimer(signal.ITIMER_REAL, 0.5)  # again, in case Python drops this exception
+    def raise_interrupt(number: int, frame: object) -> None:
+        signal.setitimer(signal.ITIMER_REAL, 0.5)  # re-arm, in case Python drops this exception
         raise KeyboardInterrupt
 
     def block(lock: ReentrantLock) -> None:
         with lock, lock:
             pass
 
-    verbs: list[tuple[int, Callable[[ReentrantLock], object]]] = [
+    operations: list[tuple[int, Callable[[ReentrantLock], object]]] = [
         (0, ReentrantLock.acquire), (1, ReentrantLock.acquire), (0, ReentrantLock.__enter__),
         (2, ReentrantLock.release), (1, ReentrantLock.release), (0, block), (1, block),
     ]  # fmt: skip
     sys.unraisablehook = lambda what: None  # an interrupt may hit the callback of a weak reference
-    signal.signal(signal.SIGALRM, strike)
-    inside, wrong = 0, []
+    signal.signal(signal.SIGALRM, raise_interrupt)
+    inside, violations = 0, []
     for number in range(times):
-        before, verb = verbs[number % len(verbs)]
+        before, operation = operations[number % len(operations)]
         lock = ReentrantLock(url, f"name {number}", 30, engine=engine_kind)
         for _ in range(before):
             lock.acquire()
@@ -242,25 +254,29 @@ def interrupt_anything(url: str, engine_kind: str, times: int, span: float) -> d
         try:
             signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, span))
             begun = True
-            verb(lock)
+            operation(lock)
             returned = True
             while True:
                 time.sleep(0.01)
         except KeyboardInterrupt:
             signal.setitimer(signal.ITIMER_REAL, 0)
         inside += begun and not returned
-        wrong += check_and_release(lock, before, number)
+        violations += check_and_release(lock, before, number)
     try:
         eventually(lambda: [key for key in raw(url, "KEYS", "*") if key.startswith(b"name")] == [], 2)
     except AssertionError as problem:
-        wrong.append(str(problem))
-    return {"inside": inside, "wrong": wrong}
+        violations.append(str(problem))
+    return {"inside": inside, "wrong": violations}
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_any_moment(spot: Spot) -> None:
-    outcome = run(
-        "interrupt_anything", url=spot.node.url, engine_kind=spot.engine_kind, times=400, span=0.0004
+def test_signals_at_random_moments_keep_the_hold_count_consistent(lock_server: LockServer) -> None:
+    outcome = run_scenario(
+        "interrupt_anything",
+        url=lock_server.node.url,
+        engine_kind=lock_server.engine_kind,
+        times=400,
+        span=0.0004,
     )
     assert outcome["wrong"] == []
     assert outcome["inside"] > 40  # enough interrupts came during a call
@@ -293,9 +309,9 @@ def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
 
     def child() -> list[tuple[str, str]]:
         assert (lock.held, lock.hold_count, lock.left(), lock.owned()) == (False, 0, 0.0, False)
-        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+        for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned, match="parent") as caught:
-                verb()
+                operation()
             assert type(caught.value) is LockNotOwned
         assert raw(url, "HGETALL", "name") == before
         assert lock.locked()
@@ -304,7 +320,7 @@ def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
         assert raw(url, "HGETALL", "name") == before
         return [cycle("given"), cycle(), cycle()]
 
-    before_fork = cycle()  # its latch is still to be deleted
+    before_fork = cycle()  # the deletion of its unlock latch is still pending
     childs = result(fork(child))
     assert lock.held
     assert lock.hold_count == 2
@@ -317,8 +333,10 @@ def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
-    found = run("fork_while_holding", url=spot.node.url, engine_kind=spot.engine_kind)
+def test_forked_child_inherits_no_holds_and_gets_its_own_client_id(
+    lock_server: LockServer, monitor: Monitor
+) -> None:
+    found = run_scenario("fork_while_holding", url=lock_server.node.url, engine_kind=lock_server.engine_kind)
     owners = {side: [owner for owner, _ in found[side][1:]] for side in ("childs", "parents")}
     (childs,), (parents,) = ({owner.partition("@")[0] for owner in owners[side]} for side in owners)
     assert childs != parents
@@ -326,8 +344,8 @@ def test_a_fork_while_it_is_held(spot: Spot, monitor: Monitor) -> None:
         assert {latch.rpartition(":")[2][:12] for _, latch in found[side]} == {client[-12:]}
     latches = [latch for side in found.values() for _, latch in side]
     assert len(set(latches)) == len(latches) == 6
-    assert spot.locks() == []
-    deleted = [words[1] for words in monitor.seen() if words[0] == "DEL"]
+    assert lock_server.locks() == []
+    deleted = [arguments[1] for arguments in monitor.seen() if arguments[0] == "DEL"]
     assert len(set(deleted)) == len(deleted)  # the child does not send what its parent has posted
 
 
@@ -341,7 +359,7 @@ if __name__ == "__main__":
 def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
     engine_kind: str, valkey: LocalNode, lost: str, then: str
 ) -> None:
-    """The delete of the latch goes out with the acquire, so that two replies are due."""
+    """The unlock latch's DEL is sent together with the acquire, so two replies are pending."""
     with FaultProxy(valkey) as proxy:
         lock = ReentrantLock(proxy.url, "name", 30, engine=engine_kind, node_timeout=BRIEF)
         for _ in range(3):
@@ -353,7 +371,7 @@ def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
             lock.acquire(blocking=False)
         except NodesUnavailable:
             refused = True
-        with check_of_time():  # after a stall, the delete has gone out alone
+        with check_of_time():  # after a stall, the DEL has been sent separately
             assert refused or lost == "EVALSHA"
         assert refused
 

@@ -13,8 +13,15 @@ import pytest
 import redbolt
 from redbolt import LockLost, LockNotOwned, NodesUnavailable, ReentrantLock, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import Ear, Spot, owner_of
-from tests.lock.reentrant_faults.helpers import LATCHES, E, latches_gone, repeated, through, warm
+from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
+from tests.lock.reentrant_faults.helpers import (
+    LATCHES,
+    SCHEDULING_DELAY,
+    expect_no_latches,
+    make_lock,
+    retry_until_available,
+    warm_up,
+)
 from tests.support.clients import BRIEF, SLACK, eventually
 from tests.support.faults import FAULTS, Bad, BadLink, T, paused, within
 from tests.support.monitor import Monitor
@@ -27,103 +34,103 @@ CHANNEL = "redisson_lock__channel:{name}"
 
 
 @pytest.fixture
-def ear(valkey: LocalNode) -> Iterator[Ear]:
+def subscriber(valkey: LocalNode) -> Iterator[Subscriber]:
     """A subscriber to the channel of the lock "name"."""
-    listening = Ear(valkey, CHANNEL)
-    yield listening
-    listening.close()
+    subscription = Subscriber(valkey, CHANNEL)
+    yield subscription
+    subscription.close()
 
 
 @pytest.fixture
-def any_ear(node: LocalNode) -> Iterator[Ear]:
-    """The same for each kind of server."""
-    listening = Ear(node, CHANNEL)
-    yield listening
-    listening.close()
+def any_server_subscriber(node: LocalNode) -> Iterator[Subscriber]:
+    """A subscriber to the lock's channel, on each kind of server."""
+    subscription = Subscriber(node, CHANNEL)
+    yield subscription
+    subscription.close()
 
 
-def hears(ear: Ear, *messages: bytes) -> None:
+def expect_messages(subscriber: Subscriber, *messages: bytes) -> None:
     """Wait until exactly these messages have arrived since the last call."""
-    heard: list[bytes] = []
+    received: list[bytes] = []
 
-    def all_of_them() -> bool:
-        heard.extend(ear.heard())
-        assert len(heard) <= len(messages), heard
-        return heard == list(messages)
+    def has_all_messages() -> bool:
+        received.extend(subscriber.new_messages())
+        assert len(received) <= len(messages), received
+        return received == list(messages)
 
-    eventually(all_of_them, 2, f"{messages} are published")
+    eventually(has_all_messages, 2, f"{messages} are published")
 
 
 # ---- a server that cannot be reached ----
 
 
-SILENT = ("paused", "killed", "partitioned", "refused", "lost", "cut", "garbage")
+NO_REPLY_FAULTS = ("paused", "killed", "partitioned", "refused", "lost", "cut", "garbage")
 """Faults during which the client gets no valid reply."""
-KEEPING = ("paused", "partitioned", "refused", "lost", "cut")
-"""The faults in `SILENT` after which the server still has its data."""
+DATA_PRESERVING_FAULTS = ("paused", "partitioned", "refused", "lost", "cut")
+"""The faults in `NO_REPLY_FAULTS` after which the server still has its data."""
 
 
 @contextmanager
-def struck(spot: Spot, fault: str) -> Iterator[Bad]:
-    """The server, or the link to it, with a fault that begins when the test calls `strike`."""
-    bad = FAULTS[fault](spot.node)
+def faulty_server(lock_server: LockServer, fault: str) -> Iterator[Bad]:
+    """Yield the server, or the link to it, with a fault that the test can inject later."""
+    faulty = FAULTS[fault](lock_server.node)
     try:
-        yield bad
+        yield faulty
     finally:
-        bad.heal()
+        faulty.heal()
         redbolt.close()
-        bad.close()
+        faulty.close()
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", SILENT)
-def test_a_failed_acquire_leaves_no_key(spot: Spot, fault: str) -> None:
-    with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.engine_kind)
+@pytest.mark.parametrize("fault", NO_REPLY_FAULTS)
+def test_a_failed_acquire_leaves_no_key(lock_server: LockServer, fault: str) -> None:
+    with faulty_server(lock_server, fault) as faulty:
+        lock = make_lock(faulty.url, lock_server.engine_kind)
         lock.acquire()
         lock.release()
-        bad.strike()
-        with within(T + E), pytest.raises(NodesUnavailable) as caught:
+        faulty.strike()
+        with within(T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
-        assert list(caught.value.causes) == [redbolt.Node.from_url(bad.url).address]
+        assert list(caught.value.causes) == [redbolt.Node.from_url(faulty.url).address]
         assert (lock.held, lock.lease, lock.hold_count) == (False, None, 0)
-        bad.heal()
-        if bad.server is None:
+        faulty.heal()
+        if faulty.server is None:
             return
-        eventually(lambda: spot.locks() == [], 2, "nothing is left")
+        eventually(lambda: lock_server.locks() == [], 2, "nothing is left")
         with check_of_time():
-            assert repeated(lambda: lock.acquire(blocking=False)) is True
-        assert spot.counts() == [1]
+            assert retry_until_available(lambda: lock.acquire(blocking=False)) is True
+        assert lock_server.counts() == [1]
         lock.release()
-        assert spot.locks() == []
+        assert lock_server.locks() == []
 
 
 @pytest.mark.timing
 def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
-    any_spot: Spot, any_ear: Ear
+    any_server: LockServer, any_server_subscriber: Subscriber
 ) -> None:
     """The undo publishes a message, so that clients which saw the lock as taken try again."""
-    lock = through(any_spot.node.url, any_spot.engine_kind, node_timeout=BRIEF)
-    warm(lock)
-    hears(any_ear, b"0")
+    lock = make_lock(any_server.node.url, any_server.engine_kind, node_timeout=BRIEF)
+    warm_up(lock)
+    expect_messages(any_server_subscriber, b"0")
     for _ in range(3):
-        with paused(any_spot.node), pytest.raises(NodesUnavailable):
+        with paused(any_server.node), pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
-        hears(any_ear, b"0")
+        expect_messages(any_server_subscriber, b"0")
         with check_of_time():
-            assert any_spot.locks() == []
-        repeated(lock.locked)
+            assert any_server.locks() == []
+        retry_until_available(lock.locked)
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", KEEPING)
+@pytest.mark.parametrize("fault", DATA_PRESERVING_FAULTS)
 def test_a_waiting_acquire_succeeds_after_the_server_recovers(
-    spot: Spot, fault: str, background: ThreadPoolExecutor
+    lock_server: LockServer, fault: str, background: ThreadPoolExecutor
 ) -> None:
-    with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.engine_kind, node_timeout=BRIEF)
-        warm(lock)
-        bad.strike()
+    with faulty_server(lock_server, fault) as faulty:
+        lock = make_lock(faulty.url, lock_server.engine_kind, node_timeout=BRIEF)
+        warm_up(lock)
+        faulty.strike()
 
         def cycle() -> int:
             with lock, lock:
@@ -131,31 +138,31 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
 
         waiting = background.submit(cycle)
         if fault in ("lost", "cut"):
-            assert isinstance(bad, BadLink)
-            eventually(lambda: bad.proxy.replies_lost, what="the first try has failed")
-        bad.heal()
+            assert isinstance(faulty, BadLink)
+            eventually(lambda: faulty.proxy.replies_lost, what="the first try has failed")
+        faulty.heal()
         assert waiting.result(10 * SLACK) == 2
-        eventually(lambda: spot.locks() == [], 2, "nothing is left")
+        eventually(lambda: lock_server.locks() == [], 2, "nothing is left")
 
 
 # ---- while it is held ----
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", SILENT)
-@pytest.mark.parametrize("inside", [False, True])
-def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: str, inside: bool) -> None:
-    with struck(spot, fault) as bad:
+@pytest.mark.parametrize("fault", NO_REPLY_FAULTS)
+@pytest.mark.parametrize("use_with", [False, True])
+def test_unanswered_reentry_keeps_the_hold_count(lock_server: LockServer, fault: str, use_with: bool) -> None:
+    with faulty_server(lock_server, fault) as faulty:
         lock, shorter = (
-            through(bad.url, spot.engine_kind, 20),
-            through(bad.url, spot.engine_kind, 10, blocking=False),
+            make_lock(faulty.url, lock_server.engine_kind, 20),
+            make_lock(faulty.url, lock_server.engine_kind, 10, blocking=False),
         )
         lock.acquire()
         lock.acquire()
         owner = owner_of(lock)
-        bad.strike()
-        with within(T + E), pytest.raises(NodesUnavailable):
-            if inside:
+        faulty.strike()
+        with within(T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable):
+            if use_with:
                 with shorter:
                     pytest.fail("this block must not run")
             else:
@@ -165,66 +172,68 @@ def test_a_reentry_that_cannot_be_answered_changes_no_count(spot: Spot, fault: s
         assert lock.left() <= 20  # the longest lease of the open holds
         with check_of_time():
             assert lock.left() > 18
-        bad.heal()
-        if fault in KEEPING:
-            assert repeated(lock.reacquire)
-            assert spot.holders() == {owner: b"2"}
-            spot.lives(18, 20)
+        faulty.heal()
+        if fault in DATA_PRESERVING_FAULTS:
+            assert retry_until_available(lock.reacquire)
+            assert lock_server.holders() == {owner: b"2"}
+            lock_server.assert_ttl(18, 20)
             lock.release()
-            assert spot.holders() == {owner: b"1"}
+            assert lock_server.holders() == {owner: b"1"}
             lock.release()
-            assert spot.locks() == []
-        elif bad.server is not None:
+            assert lock_server.locks() == []
+        elif faulty.server is not None:
             with pytest.raises(LockLost):
-                repeated(lock.reacquire)
+                retry_until_available(lock.reacquire)
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", KEEPING)
-def test_a_reentry_is_repeated_within_its_time(spot: Spot, fault: str) -> None:
-    with struck(spot, fault) as bad, ThreadPoolExecutor(1) as pool:
-        lock = through(bad.url, spot.engine_kind, 20, node_timeout=BRIEF)
-        warm(lock)
+@pytest.mark.parametrize("fault", DATA_PRESERVING_FAULTS)
+def test_reentry_is_retried_until_the_server_recovers(lock_server: LockServer, fault: str) -> None:
+    with faulty_server(lock_server, fault) as faulty, ThreadPoolExecutor(1) as pool:
+        lock = make_lock(faulty.url, lock_server.engine_kind, 20, node_timeout=BRIEF)
+        warm_up(lock)
         lock.acquire()
         owner = owner_of(lock)
-        bad.strike()
+        faulty.strike()
 
-        def heal_later() -> None:
+        def recover_later() -> None:
             time.sleep(2 * BRIEF)
-            bad.heal()
+            faulty.heal()
 
-        healing = pool.submit(heal_later)
+        recovery = pool.submit(recover_later)
         assert lock.acquire(blocking_timeout=10 * SLACK) is True
-        healing.result(5)
+        recovery.result(5)
         assert lock.hold_count == 2
-        assert spot.holders() == {owner: b"2"}
+        assert lock_server.holders() == {owner: b"2"}
         lock.release()
         lock.release()
-        assert spot.locks() == []
+        assert lock_server.locks() == []
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("bound", ["time", "tries"])
-def test_a_reentry_gives_up_in_time(spot: Spot, bound: str) -> None:
-    lock = through(spot.node.url, spot.engine_kind, 20)
+def test_reentry_gives_up_at_the_blocking_timeout_or_retry_limit(lock_server: LockServer, bound: str) -> None:
+    lock = make_lock(lock_server.node.url, lock_server.engine_kind, 20)
     lock.acquire()
-    spot.node.kill()
+    lock_server.node.kill()
     retry = redbolt.Retry(count=3, delay=0.05)
-    other = through(spot.node.url, spot.engine_kind, 20, retry=retry if bound == "tries" else None)
-    with within(0.2 + T + E), pytest.raises(NodesUnavailable, match="cannot acquire"):
+    other = make_lock(
+        lock_server.node.url, lock_server.engine_kind, 20, retry=retry if bound == "tries" else None
+    )
+    with within(0.2 + T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable, match="cannot acquire"):
         other.acquire(blocking_timeout=0.2 if bound == "time" else None)
     assert lock.hold_count == 1
     assert lock.held
 
 
 @pytest.mark.timing
-def test_a_reentry_that_the_lease_does_not_live_to_see(
-    spot: Spot, clock: Callable[[float], None], background: ThreadPoolExecutor
+def test_failed_reentry_drops_a_lease_that_expires_during_the_retries(
+    lock_server: LockServer, clock: Callable[[float], None], background: ThreadPoolExecutor
 ) -> None:
     """After the end of the lease, the call is an ordinary acquire."""
-    lock = through(spot.node.url, spot.engine_kind, 5)
+    lock = make_lock(lock_server.node.url, lock_server.engine_kind, 5)
     lock.acquire()
-    spot.node.kill()
+    lock_server.node.kill()
     clock(5 - 0.3)
     with within(0.6 + T + 0.2 * SLACK), pytest.raises(NodesUnavailable):
         lock.acquire(blocking_timeout=0.6)
@@ -232,66 +241,71 @@ def test_a_reentry_that_the_lease_does_not_live_to_see(
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", SILENT)
-def test_a_partial_release_needs_no_answer(spot: Spot, fault: str) -> None:
-    with struck(spot, fault) as bad:
-        lock, shorter = through(bad.url, spot.engine_kind, 20), through(bad.url, spot.engine_kind, 10)
+@pytest.mark.parametrize("fault", NO_REPLY_FAULTS)
+def test_partial_release_succeeds_without_a_reply(lock_server: LockServer, fault: str) -> None:
+    with faulty_server(lock_server, fault) as faulty:
+        lock, shorter = (
+            make_lock(faulty.url, lock_server.engine_kind, 20),
+            make_lock(faulty.url, lock_server.engine_kind, 10),
+        )
         lock.acquire()
         lock.acquire()
         lock.acquire()
         owner = owner_of(lock)
-        bad.strike()
-        with within(T + E):
+        faulty.strike()
+        with within(T + SCHEDULING_DELAY):
             shorter.release()
         assert lock.hold_count == 2
         assert lock.held
         assert lock.left() <= 20  # the longest lease of the open holds
         with check_of_time():
             assert lock.left() > 18
-        bad.heal()
-        if fault in KEEPING:
-            assert repeated(lock.reacquire)
-            assert spot.holders() == {owner: b"2"}  # the next command has corrected the count
+        faulty.heal()
+        if fault in DATA_PRESERVING_FAULTS:
+            assert retry_until_available(lock.reacquire)
+            assert lock_server.holders() == {owner: b"2"}  # the next command has corrected the count
             assert 18 < lock.left() <= 20
             lock.release()
             lock.release()
-            assert spot.locks() == []
-        elif bad.server is not None:
+            assert lock_server.locks() == []
+        elif faulty.server is not None:
             with pytest.raises(LockLost):
-                repeated(lock.reacquire)
+                retry_until_available(lock.reacquire)
 
 
 @pytest.mark.timing
-def test_the_block_of_a_partial_release_ends_well_without_a_server(spot: Spot) -> None:
-    lock = through(spot.node.url, spot.engine_kind, 20, node_timeout=BRIEF)
+def test_only_the_outermost_block_raises_if_the_server_is_down(lock_server: LockServer) -> None:
+    lock = make_lock(lock_server.node.url, lock_server.engine_kind, 20, node_timeout=BRIEF)
     with pytest.raises(ReleaseUnconfirmed):
         with lock:
             with lock:
-                spot.node.kill()
+                lock_server.node.kill()
             assert lock.hold_count == 1
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", SILENT)
-def test_a_release_that_cannot_be_answered_can_be_repeated(spot: Spot, ear: Ear, fault: str) -> None:
-    with struck(spot, fault) as bad:
-        lock = through(bad.url, spot.engine_kind, 20)
+@pytest.mark.parametrize("fault", NO_REPLY_FAULTS)
+def test_unconfirmed_final_release_can_be_retried(
+    lock_server: LockServer, subscriber: Subscriber, fault: str
+) -> None:
+    with faulty_server(lock_server, fault) as faulty:
+        lock = make_lock(faulty.url, lock_server.engine_kind, 20)
         lock.acquire()
-        bad.strike()
+        faulty.strike()
         for _ in range(2 if fault in ("paused", "killed", "partitioned", "refused") else 1):
-            with within(T + E), pytest.raises(ReleaseUnconfirmed):
+            with within(T + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
                 lock.release()
             assert not lock.held
             assert lock.hold_count == 0
             assert lock.lease is not None
-        bad.heal()
-        if bad.server is None:
+        faulty.heal()
+        if faulty.server is None:
             return
-        repeated(lock.release)
+        retry_until_available(lock.release)
         assert lock.lease is None
-        assert spot.locks() == []
-        if fault in KEEPING:
-            hears(ear, b"0")
+        assert lock_server.locks() == []
+        if fault in DATA_PRESERVING_FAULTS:
+            expect_messages(subscriber, b"0")
         with pytest.raises(LockNotOwned) as caught:
             lock.release()
         assert type(caught.value) is LockNotOwned
@@ -300,87 +314,97 @@ def test_a_release_that_cannot_be_answered_can_be_repeated(spot: Spot, ear: Ear,
 @pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 @pytest.mark.parametrize("late", [False, True])
-def test_a_release_whose_reply_was_lost_is_answered_by_its_latch(
-    spot: Spot, proxy: FaultProxy, ear: Ear, monitor: Monitor, clock: Any, then: Any, late: bool
+def test_retried_release_is_confirmed_by_its_unlock_latch(
+    lock_server: LockServer,
+    proxy: FaultProxy,
+    subscriber: Subscriber,
+    monitor: Monitor,
+    clock: Any,
+    then: Any,
+    late: bool,
 ) -> None:
     """This works after the end of the lease, too: the latch shows that the release came in time."""
-    lock = through(proxy.url, spot.engine_kind)
-    warm(lock)
-    hears(ear, b"0")
+    lock = make_lock(proxy.url, lock_server.engine_kind)
+    warm_up(lock)
+    expect_messages(subscriber, b"0")
     lock.acquire()
     lease = lock.lease
     assert lease is not None
     owner = lease.token.decode()
     monitor.seen()
     proxy.drop_reply("EVALSHA", then)
-    with within(T + E), pytest.raises(ReleaseUnconfirmed):
+    with within(T + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
         lock.release()
     assert not lock.held
     with check_of_time():
         assert proxy.replies_lost == 1
-        assert spot.locks() == []
-    (latch,) = spot.ask("KEYS", LATCHES)
-    assert spot.ask("GET", latch) == b"1"
-    assert 10_000 < spot.ask("PTTL", latch) <= 20_000
+        assert lock_server.locks() == []
+    (latch,) = lock_server.ask("KEYS", LATCHES)
+    assert lock_server.ask("GET", latch) == b"1"
+    assert 10_000 < lock_server.ask("PTTL", latch) <= 20_000
     if late:
         clock(10)
-    repeated(lock.release)
+    retry_until_available(lock.release)
     assert lock.lease is None
-    hears(ear, b"0")
-    latches_gone(spot.node.port)
+    expect_messages(subscriber, b"0")
+    expect_no_latches(lock_server.node.port)
     seen = monitor.seen()
-    sent = [words[4:7] for words in seen if words[0] in ("EVAL", "EVALSHA") and words[2] == "3"]
+    sent = [
+        arguments[4:7] for arguments in seen if arguments[0] in ("EVAL", "EVALSHA") and arguments[2] == "3"
+    ]
     assert len(sent) >= 2
     assert set(sent) == {(CHANNEL, latch.decode(), owner)}  # the same arguments each time
     assert seen.count((".SET", latch.decode(), "1", "PX", "20000")) == 1
     assert (".EXISTS", latch.decode()) in seen
     assert seen[-1] != ("DEL", "name")
     with check_of_time():
-        assert [words for words in seen if words[0] == "DEL"] == [("DEL", latch.decode())]
+        assert [arguments for arguments in seen if arguments[0] == "DEL"] == [("DEL", latch.decode())]
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("late", [False, True])
-def test_without_its_latch_a_repeated_release_goes_by_the_lease(
-    spot: Spot, proxy: FaultProxy, clock: Callable[[float], None], late: bool
+def test_retried_release_without_unlock_latch_succeeds_only_while_the_lease_is_valid(
+    lock_server: LockServer, proxy: FaultProxy, clock: Callable[[float], None], late: bool
 ) -> None:
-    lock = through(proxy.url, spot.engine_kind, node_timeout=BRIEF)
-    warm(lock)
+    lock = make_lock(proxy.url, lock_server.engine_kind, node_timeout=BRIEF)
+    warm_up(lock)
     lock.acquire()
     proxy.drop_reply("EVALSHA", "reset")
     with pytest.raises(ReleaseUnconfirmed):
         lock.release()
-    (latch,) = eventually(lambda: spot.ask("KEYS", LATCHES), what="the server has run the release")
-    spot.ask("DEL", latch)
+    (latch,) = eventually(lambda: lock_server.ask("KEYS", LATCHES), what="the server has run the release")
+    lock_server.ask("DEL", latch)
     if late:
         clock(10)
         with pytest.raises(LockLost):
-            repeated(lock.release)
+            retry_until_available(lock.release)
     else:
-        repeated(lock.release)
+        retry_until_available(lock.release)
     assert lock.lease is None
 
 
-def test_the_latch_of_one_release_does_not_answer_for_another(spot: Spot) -> None:
-    lock = spot.lock()
+def test_unlock_latch_of_an_earlier_release_does_not_hide_a_loss(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
     for _ in range(2):
         lock.acquire()
-        spot.ask("DEL", "name")
+        lock_server.ask("DEL", "name")
         with pytest.raises(LockLost):
             lock.release()
         lock.acquire()
         lock.release()
 
 
-def test_a_last_release_ends_a_count_that_the_server_has_wrong(spot: Spot) -> None:
-    lock = spot.lock()
+def test_final_release_deletes_the_key_despite_a_wrong_server_hold_count(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
     lock.acquire()
-    spot.ask("HSET", "name", owner_of(lock), 17)
+    lock_server.ask("HSET", "name", owner_of(lock), 17)
     lock.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
 
 
-def test_a_reentry_that_is_granted_too_late_is_none(engine_kind: str, clock: Callable[[float], None]) -> None:
+def test_reentry_granted_after_the_lease_expired_fails_and_is_undone(
+    engine_kind: str, clock: Callable[[float], None]
+) -> None:
     """The short lease ends before the reply comes."""
 
     def answer(argv: Argv) -> bytes | Step:
@@ -404,14 +428,14 @@ def test_a_reentry_that_is_granted_too_late_is_none(engine_kind: str, clock: Cal
         redbolt.close()
 
 
-def test_engines_that_were_closed_while_it_was_held(spot: Spot) -> None:
-    lock = spot.lock()
+def test_held_lock_stays_usable_after_redbolt_close(lock_server: LockServer) -> None:
+    lock = lock_server.lock()
     lock.acquire()
     redbolt.close()
     lock.acquire()
-    assert spot.counts() == [2]
+    assert lock_server.counts() == [2]
     redbolt.close()
     lock.release()
     lock.release()
-    assert spot.locks() == []
+    assert lock_server.locks() == []
     lock._lock_engine.close()  # `redbolt.close` does not know this engine

@@ -8,8 +8,8 @@ import pytest
 
 import redbolt
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
-from tests.lock.reentrant.helpers import Spot, owner_of
-from tests.lock.reentrant_faults.helpers import E, through, warm
+from tests.lock.reentrant.helpers import LockServer, owner_of
+from tests.lock.reentrant_faults.helpers import SCHEDULING_DELAY, make_lock, warm_up
 from tests.support.clients import PATIENT
 from tests.support.faults import within
 from tests.support.monitor import Monitor
@@ -20,139 +20,149 @@ from tests.support.time_checks import check_of_time
 # ---- scripts that are not known, or not permitted ----
 
 
-def test_scripts_are_forgotten_between_every_two_verbs(any_spot: Spot) -> None:
-    lock = any_spot.lock()
+def test_every_operation_works_after_a_script_flush(any_server: LockServer) -> None:
+    lock = any_server.lock()
 
-    def gives(expected: list[int], verb: Callable[[], object]) -> None:
-        any_spot.ask("SCRIPT", "FLUSH")
-        verb()
-        assert any_spot.counts() == expected
-        any_spot.ask("SCRIPT", "FLUSH")
-        verb()
+    def check_after_flush(expected: list[int], operation: Callable[[], object]) -> None:
+        any_server.ask("SCRIPT", "FLUSH")
+        operation()
+        assert any_server.counts() == expected
+        any_server.ask("SCRIPT", "FLUSH")
+        operation()
 
     for _ in range(3):
-        any_spot.ask("SCRIPT", "FLUSH")
+        any_server.ask("SCRIPT", "FLUSH")
         lock.acquire()
-        any_spot.ask("SCRIPT", "FLUSH")
+        any_server.ask("SCRIPT", "FLUSH")
         lock.acquire()
-        gives([2], lambda: lock.extend(5))
-        gives([2], lock.reacquire)
-        any_spot.ask("SCRIPT", "FLUSH")
+        check_after_flush([2], lambda: lock.extend(5))
+        check_after_flush([2], lock.reacquire)
+        any_server.ask("SCRIPT", "FLUSH")
         lock.release()
-        assert any_spot.counts() == [1]
-        any_spot.ask("SCRIPT", "FLUSH")
+        assert any_server.counts() == [1]
+        any_server.ask("SCRIPT", "FLUSH")
         lock.release()
-        assert any_spot.locks() == []
+        assert any_server.locks() == []
         lock.acquire()
-        any_spot.ask("SCRIPT", "FLUSH")
+        any_server.ask("SCRIPT", "FLUSH")
         assert lock.force_unlock() is True
-        assert any_spot.locks() == []
+        assert any_server.locks() == []
 
 
-def test_known_scripts_are_not_sent_again(spot: Spot, monitor: Monitor) -> None:
-    lock = spot.lock("known")  # an undo that an earlier test still owes is for "name", and is an EVAL
-    warm(lock)
+def test_known_scripts_are_not_sent_again(lock_server: LockServer, monitor: Monitor) -> None:
+    lock = lock_server.lock("known")  # an earlier test may have a pending undo (an EVAL) for "name"
+    warm_up(lock)
     monitor.seen()
-    warm(lock)
-    sent = {words[0] for words in monitor.seen() if "known" in words}
+    warm_up(lock)
+    sent = {arguments[0] for arguments in monitor.seen() if "known" in arguments}
     assert sent & {"EVAL", "EVALSHA"} == {"EVALSHA"}
 
 
 @pytest.fixture
-def limited(any_spot: Spot) -> Iterator[Callable[[str], str]]:
-    """Make or change a user: ``limited("-eval")`` returns the URL for it."""
+def restricted_user(any_server: LockServer) -> Iterator[Callable[[str], str]]:
+    """Make or change a user: ``restricted_user("-eval")`` returns the URL for it."""
 
     def user(*rules: str) -> str:
-        any_spot.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", *rules)
-        return any_spot.node.url.replace("//", "//limited:secret@")
+        any_server.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", *rules)
+        return any_server.node.url.replace("//", "//limited:secret@")
 
     yield user
-    any_spot.ask("ACL", "DELUSER", "limited")
+    any_server.ask("ACL", "DELUSER", "limited")
 
 
-def test_without_evalsha_scripts_are_sent_whole(any_spot: Spot, limited: Callable[[str], str]) -> None:
-    lock = ReentrantLock(limited("-evalsha"), "name", 10, engine=any_spot.engine_kind)
+def test_scripts_are_sent_with_eval_if_evalsha_is_denied(
+    any_server: LockServer, restricted_user: Callable[[str], str]
+) -> None:
+    lock = ReentrantLock(restricted_user("-evalsha"), "name", 10, engine=any_server.engine_kind)
     for _ in range(2):
         with lock:
             with lock:
-                assert any_spot.counts() == [2]
+                assert any_server.counts() == [2]
                 lock.extend(1)
-        assert any_spot.locks() == []
+        assert any_server.locks() == []
     lock.acquire()
     assert lock.force_unlock() is True
-    assert any_spot.locks() == []
+    assert any_server.locks() == []
 
 
-def refuses_at_once(lock: ReentrantLock, verb: Callable[[ReentrantLock], object], said: str) -> None:
+def assert_immediate_setup_error(
+    lock: ReentrantLock, operation: Callable[[ReentrantLock], object], message: str
+) -> None:
     """Check that the call raises SetupError at once, and does not wait."""
-    with within(E), pytest.raises(SetupError, match=said):
-        verb(lock)
+    with within(SCHEDULING_DELAY), pytest.raises(SetupError, match=message):
+        operation(lock)
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("verb", [ReentrantLock.acquire, ReentrantLock.__enter__])
+@pytest.mark.parametrize("operation", [ReentrantLock.acquire, ReentrantLock.__enter__])
 def test_a_missing_script_permission_raises_setup_error_at_once(
-    any_spot: Spot, limited: Callable[[str], str], verb: Callable[[ReentrantLock], object]
+    any_server: LockServer,
+    restricted_user: Callable[[str], str],
+    operation: Callable[[ReentrantLock], object],
 ) -> None:
-    lock = ReentrantLock(limited("-@scripting"), "name", 10, engine=any_spot.engine_kind)
-    refuses_at_once(lock, verb, "NOPERM")
-    assert any_spot.locks() == []
+    lock = ReentrantLock(restricted_user("-@scripting"), "name", 10, engine=any_server.engine_kind)
+    assert_immediate_setup_error(lock, operation, "NOPERM")
+    assert any_server.locks() == []
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("verb", [ReentrantLock.acquire, ReentrantLock.__enter__])
+@pytest.mark.parametrize("operation", [ReentrantLock.acquire, ReentrantLock.__enter__])
 def test_a_forbidden_command_in_a_script_raises_setup_error_at_once(
-    spot: Spot, verb: Callable[[ReentrantLock], object]
+    lock_server: LockServer, operation: Callable[[ReentrantLock], object]
 ) -> None:
-    spot.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", "-hset")
+    lock_server.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", "-hset")
     try:
-        url = spot.node.url.replace("//", "//limited:secret@")
-        refuses_at_once(ReentrantLock(url, "name", 10, engine=spot.engine_kind), verb, "ACL failure")
-        assert spot.locks() == []
+        url = lock_server.node.url.replace("//", "//limited:secret@")
+        assert_immediate_setup_error(
+            ReentrantLock(url, "name", 10, engine=lock_server.engine_kind), operation, "ACL failure"
+        )
+        assert lock_server.locks() == []
     finally:
-        spot.ask("ACL", "DELUSER", "limited")
+        lock_server.ask("ACL", "DELUSER", "limited")
 
 
 @pytest.mark.timing
 def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
-    any_spot: Spot, limited: Callable[[str], str]
+    any_server: LockServer, restricted_user: Callable[[str], str]
 ) -> None:
-    lock = ReentrantLock(limited("+eval"), "name", 10, engine=any_spot.engine_kind)
+    lock = ReentrantLock(restricted_user("+eval"), "name", 10, engine=any_server.engine_kind)
     lock.acquire()
     owner = owner_of(lock)
-    limited("-@scripting")
-    refuses_at_once(lock, ReentrantLock.acquire, "NOPERM")
+    restricted_user("-@scripting")
+    assert_immediate_setup_error(lock, ReentrantLock.acquire, "NOPERM")
     assert lock.hold_count == 1
-    assert any_spot.holders() == {owner: b"1"}
+    assert any_server.holders() == {owner: b"1"}
     with check_of_time(), pytest.raises(ReleaseUnconfirmed, match="NOPERM"):
         lock.release()
-    limited("+@scripting")
+    restricted_user("+@scripting")
     lock.release()
-    assert any_spot.locks() == []
+    assert any_server.locks() == []
 
 
 # ---- invalid replies ----
 
 
-@pytest.mark.parametrize("told", ["LOADING server is loading", "READONLY You can't write", "BUSY a script"])
-def test_each_call_reports_a_temporary_server_error(engine_kind: str, told: str) -> None:
-    says = [error(told)]
-    with ScriptedNode(answer=lambda argv: says[0]) as node:
-        lock = through(node.url, engine_kind, node_timeout=PATIENT)
-        with pytest.raises(NodesUnavailable, match=told.partition(" ")[0]):
+@pytest.mark.parametrize(
+    "server_error", ["LOADING server is loading", "READONLY You can't write", "BUSY a script"]
+)
+def test_each_call_reports_a_temporary_server_error(engine_kind: str, server_error: str) -> None:
+    next_reply = [error(server_error)]
+    with ScriptedNode(answer=lambda argv: next_reply[0]) as node:
+        lock = make_lock(node.url, engine_kind, node_timeout=PATIENT)
+        with pytest.raises(NodesUnavailable, match=server_error.partition(" ")[0]):
             lock.acquire(blocking=False)
-        says[0] = b":1\r\n"
+        next_reply[0] = b":1\r\n"
         assert lock.acquire(blocking=False)
-        says[0] = error(told)
-        with pytest.raises(NodesUnavailable, match=told.partition(" ")[0]):
+        next_reply[0] = error(server_error)
+        with pytest.raises(NodesUnavailable, match=server_error.partition(" ")[0]):
             lock.acquire(blocking=False)
         assert lock.hold_count == 1
-        with pytest.raises(ReleaseUnconfirmed, match=told.partition(" ")[0]):
+        with pytest.raises(ReleaseUnconfirmed, match=server_error.partition(" ")[0]):
             lock.release()
-        says[0] = b":1\r\n"
+        next_reply[0] = b":1\r\n"
         lock.release()
-        with pytest.raises(NodesUnavailable, match=told.partition(" ")[0]):
-            says[0] = error(told)
+        with pytest.raises(NodesUnavailable, match=server_error.partition(" ")[0]):
+            next_reply[0] = error(server_error)
             lock.force_unlock()
-        says[0] = b":1\r\n"
+        next_reply[0] = b":1\r\n"
         redbolt.close()

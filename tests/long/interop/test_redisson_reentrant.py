@@ -11,7 +11,7 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, LockTimeout, ReentrantLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import Ear, Spot, owner_of
+from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
 from tests.long.interop.nodejs import NodeRedisson, RedissonLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
@@ -22,13 +22,13 @@ NAMES = ["name", "{tag}name", "замо́к 🔒"]
 
 
 @pytest.fixture
-def spot(engine_kind: str, node: LocalNode) -> Spot:
+def spot(engine_kind: str, node: LocalNode) -> LockServer:
     """The redbolt side, on each kind of server in turn."""
-    return Spot(node, engine_kind)
+    return LockServer(node, engine_kind)
 
 
 @pytest.fixture
-def peer(spot: Spot, node_redisson: Callable[..., NodeRedisson]) -> NodeRedisson:
+def peer(spot: LockServer, node_redisson: Callable[..., NodeRedisson]) -> NodeRedisson:
     """The node-redisson client."""
     return node_redisson(spot.node)
 
@@ -40,17 +40,17 @@ def theirs(peer: NodeRedisson) -> RedissonLock:
 
 
 @pytest.fixture
-def monitor(spot: Spot) -> Iterator[Monitor]:
+def monitor(spot: LockServer) -> Iterator[Monitor]:
     watching = Monitor(spot.node)
     yield watching
     watching.close()
 
 
-def subscribers(spot: Spot, channel: str) -> int:
+def subscribers(spot: LockServer, channel: str) -> int:
     return int(spot.ask("PUBSUB", "NUMSUB", channel)[1])
 
 
-def waits(spot: Spot, theirs: RedissonLock) -> Call:
+def waits(spot: LockServer, theirs: RedissonLock) -> Call:
     """Start a node-redisson waiter, and return after it has subscribed: it misses earlier messages."""
     listeners = subscribers(spot, theirs.channel)
     waiting = theirs.start_lock(10_000)
@@ -68,7 +68,7 @@ def refused(theirs: RedissonLock) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_excludes_the_other(spot: Spot, peer: NodeRedisson, name: str) -> None:
+def test_each_excludes_the_other(spot: LockServer, peer: NodeRedisson, name: str) -> None:
     ours, theirs = spot.lock(name), peer.lock(name)
     for _ in range(2):
         assert not theirs.is_locked()
@@ -91,14 +91,14 @@ def test_each_excludes_the_other(spot: Spot, peer: NodeRedisson, name: str) -> N
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_both_leave_the_same_on_the_server(spot: Spot, peer: NodeRedisson, name: str) -> None:
+def test_both_leave_the_same_on_the_server(spot: LockServer, peer: NodeRedisson, name: str) -> None:
     """Both write the same key, type, field format, counts and TTL, and publish the same message."""
     ours, theirs = spot.lock(name, 12.345), peer.lock(name)
-    with closing(Ear(spot.node, theirs.channel)) as ear:
+    with closing(Subscriber(spot.node, theirs.channel)) as ear:
         compare(spot, name, ours, theirs, ear)
 
 
-def compare(spot: Spot, name: str, ours: ReentrantLock, theirs: RedissonLock, ear: Ear) -> None:
+def compare(spot: LockServer, name: str, ours: ReentrantLock, theirs: RedissonLock, ear: Subscriber) -> None:
     """Run the same steps with both libraries, one after the other, and compare the server's state after each
     step.
     """
@@ -112,7 +112,7 @@ def compare(spot: Spot, name: str, ours: ReentrantLock, theirs: RedissonLock, ea
         )  # ours names its host, too
         left = spot.ask("PTTL", name)
         assert life_ms - 2000 * SLACK < left <= life_ms
-        return spot.locks(), spot.ask("TYPE", name), form, spot.ask("HGET", name, owner), ear.heard()
+        return spot.locks(), spot.ask("TYPE", name), form, spot.ask("HGET", name, owner), ear.new_messages()
 
     seen: list[list[object]] = []
     steps: list[tuple[Callable[[], object], Callable[[], object]]] = [
@@ -126,13 +126,13 @@ def compare(spot: Spot, name: str, ours: ReentrantLock, theirs: RedissonLock, ea
             step[side]()
             seen[side].append(look(12_345))
         ours.release() if side == 0 else theirs.unlock()
-        seen[side].append((spot.locks(), ear.heard()))
+        seen[side].append((spot.locks(), ear.new_messages()))
     assert seen[0] == seen[1]
     assert [entry[3] for entry in seen[0][:3]] == [b"1", b"2", b"1"]  # type: ignore[index]
     assert seen[0][3] == ([], [b"0"])
 
 
-def test_counts_are_seen_by_the_other_side(spot: Spot, theirs: RedissonLock) -> None:
+def test_counts_are_seen_by_the_other_side(spot: LockServer, theirs: RedissonLock) -> None:
     ours = spot.lock()
     for count in (1, 2, 3):
         theirs.lock(10_000)
@@ -156,7 +156,7 @@ def test_counts_are_seen_by_the_other_side(spot: Spot, theirs: RedissonLock) -> 
 
 
 def test_our_owner_could_be_one_of_theirs(
-    spot: Spot, node_redisson: Callable[..., NodeRedisson], theirs: RedissonLock
+    spot: LockServer, node_redisson: Callable[..., NodeRedisson], theirs: RedissonLock
 ) -> None:
     """With the same owner id, a hold of redbolt counts as one of node-redisson, and vice versa."""
     ours = spot.lock()
@@ -172,11 +172,15 @@ def test_our_owner_could_be_one_of_theirs(
 
 
 def published(monitor: Monitor) -> list[tuple[str, ...]]:
-    """The messages that scripts have published since the last call. An `Ear` would also wake the waiters."""
+    """The messages that scripts have published since the last call. An `Subscriber` would also wake the
+    waiters.
+    """
     return [argv[1:] for argv in monitor.seen() if argv[0] == ".PUBLISH"]
 
 
-def test_our_last_release_wakes_their_waiter(spot: Spot, theirs: RedissonLock, monitor: Monitor) -> None:
+def test_our_last_release_wakes_their_waiter(
+    spot: LockServer, theirs: RedissonLock, monitor: Monitor
+) -> None:
     """Only the last release publishes a message."""
     ours = spot.lock(timeout=60)
     ours.acquire()
@@ -193,12 +197,12 @@ def test_our_last_release_wakes_their_waiter(spot: Spot, theirs: RedissonLock, m
 
 
 @pytest.mark.parametrize("how", ["force_unlock", "an undo"])
-def test_whatever_frees_ours_wakes_their_waiter(spot: Spot, theirs: RedissonLock, how: str) -> None:
+def test_whatever_frees_ours_wakes_their_waiter(spot: LockServer, theirs: RedissonLock, how: str) -> None:
     ours = spot.lock(timeout=60)
     ours.acquire()
     waiting = waits(spot, theirs)
     if how == "force_unlock":
-        assert spot.stranger().force_unlock() is True
+        assert spot.other_client_lock().force_unlock() is True
     else:
         ours._lock_spec.undo(ours._lock_engine, owner_of(ours), -1)
     waiting.result(10)
@@ -206,7 +210,7 @@ def test_whatever_frees_ours_wakes_their_waiter(spot: Spot, theirs: RedissonLock
     theirs.unlock()
 
 
-def test_their_unlock_frees_it_for_us(spot: Spot, theirs: RedissonLock) -> None:
+def test_their_unlock_frees_it_for_us(spot: LockServer, theirs: RedissonLock) -> None:
     ours = spot.lock(sleep=0.01)
     theirs.lock(60_000)
     theirs.lock(60_000)
@@ -229,7 +233,7 @@ def test_their_unlock_frees_it_for_us(spot: Spot, theirs: RedissonLock) -> None:
 
 @pytest.mark.timing
 def test_a_lock_stays_held_while_redisson_renews_it(
-    spot: Spot, node_redisson: Callable[..., NodeRedisson]
+    spot: LockServer, node_redisson: Callable[..., NodeRedisson]
 ) -> None:
     """Their watchdog sets a TTL of 600 ms every 200 ms."""
     theirs = node_redisson(spot.node, watchdog_ms=600).lock("name")
@@ -257,7 +261,7 @@ def test_a_lock_stays_held_while_redisson_renews_it(
 
 @pytest.mark.timing
 def test_the_lock_of_their_dead_client_is_free_when_its_lease_ends(
-    spot: Spot, node_redisson: Callable[..., NodeRedisson]
+    spot: LockServer, node_redisson: Callable[..., NodeRedisson]
 ) -> None:
     dead = node_redisson(spot.node, watchdog_ms=400)
     theirs = dead.lock("name")
@@ -271,7 +275,7 @@ def test_the_lock_of_their_dead_client_is_free_when_its_lease_ends(
         assert spot.holders() == {owner_of(ours): b"1"}
 
 
-def test_a_lost_lock_is_lost_to_them(spot: Spot, theirs: RedissonLock) -> None:
+def test_a_lost_lock_is_lost_to_them(spot: LockServer, theirs: RedissonLock) -> None:
     ours = spot.lock()
     ours.acquire()
     ours.acquire()
@@ -287,22 +291,22 @@ def test_a_lost_lock_is_lost_to_them(spot: Spot, theirs: RedissonLock) -> None:
     refused(theirs)
 
 
-def test_leases_are_exact_on_both_sides(spot: Spot, theirs: RedissonLock) -> None:
+def test_leases_are_exact_on_both_sides(spot: LockServer, theirs: RedissonLock) -> None:
     for life_ms in (2_999, 12_345, 1_000_001):
         theirs.lock(life_ms)
-        spot.lives(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
+        spot.assert_ttl(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
         assert spot.lock().acquire(blocking=False) is False
-        spot.lives(life_ms / 1000 - 2 * SLACK, life_ms / 1000)  # a refused attempt changes nothing
+        spot.assert_ttl(life_ms / 1000 - 2 * SLACK, life_ms / 1000)  # a refused attempt changes nothing
         theirs.unlock()
         with spot.lock(timeout=life_ms / 1000) as ours:
-            spot.lives(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
+            spot.assert_ttl(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
             assert theirs.try_lock(0, 60_000) is False
-            spot.lives(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
+            spot.assert_ttl(life_ms / 1000 - 2 * SLACK, life_ms / 1000)
             ours.extend(5, replace_ttl=True)
-            spot.lives(5 - 2 * SLACK, 5)
+            spot.assert_ttl(5 - 2 * SLACK, 5)
 
 
-def test_a_string_at_the_lock_key_is_reported(spot: Spot, theirs: RedissonLock) -> None:
+def test_a_string_at_the_lock_key_is_reported(spot: LockServer, theirs: RedissonLock) -> None:
     spot.ask("SET", "name", "data")
     with pytest.raises(LockTimeout, match="its key holds a string"):
         with spot.lock(blocking_timeout=0.02, sleep=0.01):
@@ -311,7 +315,7 @@ def test_a_string_at_the_lock_key_is_reported(spot: Spot, theirs: RedissonLock) 
     assert spot.ask("GET", "name") == b"data"
 
 
-def test_no_latch_of_either_is_left(spot: Spot, theirs: RedissonLock) -> None:
+def test_no_latch_of_either_is_left(spot: LockServer, theirs: RedissonLock) -> None:
     for _ in range(3):
         theirs.lock(10_000)
         theirs.unlock()
@@ -320,7 +324,9 @@ def test_no_latch_of_either_is_left(spot: Spot, theirs: RedissonLock) -> None:
     eventually(lambda: spot.ask("DBSIZE") == 0, what="all latches are gone")
 
 
-def test_of_both_libraries_one_is_inside(spot: Spot, node_redisson: Callable[..., NodeRedisson]) -> None:
+def test_of_both_libraries_one_is_inside(
+    spot: LockServer, node_redisson: Callable[..., NodeRedisson]
+) -> None:
     inside: list[str] = []
     crowds: list[list[str]] = []
 

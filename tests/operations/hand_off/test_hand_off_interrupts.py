@@ -19,7 +19,7 @@ from redbolt import LockNotOwned
 from redbolt._base.clock import now_ns
 from redbolt._operations import hand_off
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.operations.hand_off.helpers import LONG, renewed
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish, program
@@ -213,7 +213,7 @@ def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longe
     for at in some(nowhere.seen):
         kinds: list[type[LockNotOwned]] = []
         lock, line = prepare("name")
-        interrupted(at, lock.release)
+        run_with_interrupt(at, lock.release)
         assert not lock.held or lock.owned(), at
         if lock.lease is not None:
             try:

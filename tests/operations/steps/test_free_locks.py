@@ -17,7 +17,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
@@ -177,7 +177,7 @@ def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
     assert nowhere.seen
     for number, at in enumerate(nowhere.seen):
         lock, verb = prepared(number)
-        was_interrupted = interrupted(at, verb)
+        was_interrupted = run_with_interrupt(at, verb)
         if step == "exit":
             with suppress(LockNotOwned):
                 lock.release()

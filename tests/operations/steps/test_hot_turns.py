@@ -16,7 +16,7 @@ from redbolt._operations import acquire, contended_fast_path
 from redbolt._redis.commands import QUEUE_QUIT
 from redbolt._waiting import server_queue
 from redbolt._waiting.server_queue import Ticket
-from tests.lock.test_interrupts import Interrupt, interrupted
+from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.operations.steps.test_hot_locks import Rival
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
@@ -369,7 +369,7 @@ def test_an_interrupt_at_each_place_leaves_nothing(engine_kind, scene, block):
             rival.hold()
             lock = scene.lock()
             entering = block(lock)
-            if interrupted(at, entering.__enter__):
+            if run_with_interrupt(at, entering.__enter__):
                 interrupts += 1
             else:
                 entering.__exit__(None, None, None)

@@ -6,7 +6,13 @@ from contextlib import suppress
 import pytest
 
 import redbolt
-from tests.lock.family.test_permissions import COMMANDS, LOGIN, PAGE, PLACES, knows
+from tests.lock.family.test_permissions import (
+    ACL_PATTERNS,
+    COMMANDS,
+    HANDSHAKE_COMMANDS,
+    PERMISSIONS_PAGE,
+    has_command,
+)
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 from tests.support.rivals import LIMIT
@@ -18,7 +24,7 @@ LOCK_TYPES = ["Lock", "ReentrantLock", "WriteLock", "Semaphore", "PlainSemaphore
 @pytest.fixture
 def permit(rivals):
     def permit(*rights):
-        known = [right for right in rights if right[0] != "+" or knows(rivals.server, right[1:])]
+        known = [right for right in rights if right[0] != "+" or has_command(rivals.server, right[1:])]
         rivals.ask("ACL", "SETUSER", "clerk", "reset", "on", ">secret", *known)
         rivals.url = rivals.url.replace("//", "//clerk:secret@")
 
@@ -28,7 +34,7 @@ def permit(rivals):
 
 def least(lock_type):
     lock_type = lock_type.replace("Write", "ReadWrite")
-    return [*LOGIN, *(f"+{name}" for name in COMMANDS[lock_type]), *PLACES[lock_type]]
+    return [*HANDSHAKE_COMMANDS, *(f"+{name}" for name in COMMANDS[lock_type]), *ACL_PATTERNS[lock_type]]
 
 
 def waits_without_queue(rivals, holder, api="tracking"):
@@ -48,7 +54,7 @@ def test_the_least_rights(rivals, permit, lock_type):
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_the_documented_rights_for_the_queue(rivals, permit, lock_type, only_messages):
     rivals.lock_type = lock_type
-    [row] = re.findall(r"^\| the optional \[waiter queue.*?\|(.*)", PAGE.read_text(), re.M)
+    [row] = re.findall(r"^\| the optional \[waiter queue.*?\|(.*)", PERMISSIONS_PAGE.read_text(), re.M)
     permit(
         *least(lock_type), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row))
     )

@@ -16,7 +16,7 @@ from tests.clients.test_client_keys import prefix_commands
 from tests.compat.redis_py_async.helpers import in_loop
 from tests.support.clients import raw
 
-THEIRS = valkey.exceptions
+VALKEY_ERRORS = valkey.exceptions
 Valkey, AsyncValkey = valkey.Valkey, valkey.asyncio.Valkey
 
 
@@ -27,10 +27,10 @@ def test_a_valkey_client_gets_errors_of_its_library(engine_kind: str, valkey: Lo
         redbolt.ReentrantLock,
         lambda client, *a, **o: redbolt.RedLock([client], *a, **o),
     ):
-        with pytest.raises(THEIRS.LockNotOwnedError):
+        with pytest.raises(VALKEY_ERRORS.LockNotOwnedError):
             make(client, "name", engine=engine_kind).release()
     valkey.kill()
-    with pytest.raises(THEIRS.ConnectionError):
+    with pytest.raises(VALKEY_ERRORS.ConnectionError):
         redbolt.Locker(client, engine=engine_kind).acquire("name", retry_times=1)
 
 
@@ -39,16 +39,16 @@ async def test_a_valkey_client_gets_errors_of_its_library_for_tasks(
     engine_kind: str, valkey: LocalNode
 ) -> None:
     client = AsyncValkey.from_url(valkey.url)
-    with pytest.raises(THEIRS.LockNotOwnedError):
+    with pytest.raises(VALKEY_ERRORS.LockNotOwnedError):
         await redbolt.asyncio.Lock(client, "name", engine=engine_kind).release()
     valkey.kill()
-    with pytest.raises(THEIRS.ConnectionError):
+    with pytest.raises(VALKEY_ERRORS.ConnectionError):
         await redbolt.asyncio.Locker(client, engine=engine_kind).acquire("name", retry_times=1)
     await client.aclose()
 
 
 @pytest.mark.parametrize("lock_type", [redbolt, redbolt.asyncio], ids=lambda lock_type: lock_type.__name__)
-def test_a_client_that_changes_keys_is_refused(lock_type: Any) -> None:
+def test_key_prefixing_client_is_rejected_without_a_matching_prefix(lock_type: Any) -> None:
     client = prefix_commands(redis.Redis if lock_type is redbolt else redis.asyncio.Redis)()
     calls: list[Any] = [
         lambda prefix: lock_type.Lock(client, "name", prefix=prefix),
@@ -63,7 +63,7 @@ def test_a_client_that_changes_keys_is_refused(lock_type: Any) -> None:
         call("tenant1:")
 
 
-def test_a_client_with_a_prefix_and_a_lock_with_the_same_exclude_one_another(
+def test_lock_with_matching_prefix_excludes_a_prefixing_clients_own_lock(
     engine_kind: str, valkey: LocalNode
 ) -> None:
     with prefix_commands(redis.Redis).from_url(valkey.url) as client:

@@ -1,4 +1,4 @@
-"""A block ends its own lease wherever it ends, and leaves nothing in memory."""
+"""A ``with`` block releases its own lease in whichever thread or task it exits, and leaks no memory."""
 
 import asyncio
 import gc
@@ -11,7 +11,7 @@ import pytest
 import redbolt.asyncio
 
 
-def in_thread(lock, how):
+def enter_in_thread(lock, style):
     """Begin a block, and return the function that ends it."""
 
     @contextmanager
@@ -27,11 +27,11 @@ def in_thread(lock, how):
             yield
 
     with ExitStack() as stack:
-        stack.enter_context({"stack": lambda: lock, "generator": generator, "push": push}[how]())
+        stack.enter_context({"stack": lambda: lock, "generator": generator, "push": push}[style]())
         return stack.pop_all().close
 
 
-async def in_task(lock, how):
+async def enter_in_task(lock, style):
     @asynccontextmanager
     async def generator():
         async with lock:
@@ -45,27 +45,31 @@ async def in_task(lock, how):
             yield
 
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context({"stack": lambda: lock, "generator": generator, "push": push}[how]())
+        await stack.enter_async_context(
+            {"stack": lambda: lock, "generator": generator, "push": push}[style]()
+        )
         return stack.pop_all().aclose
 
 
-@pytest.mark.parametrize("how", ["stack", "generator", "push"])
-@pytest.mark.parametrize("several", [False, True])
-def test_a_reader_ends_the_block_of_another_one(actors, how, several):
-    module, begin = (redbolt, in_thread) if actors.api == "threads" else (redbolt.asyncio, in_task)
-    sides = [actors.lock("ReadWriteLock", None, name).read for name in "ab"]
-    lock = module.MultiLock(sides) if several else sides[0]
+@pytest.mark.parametrize("style", ["stack", "generator", "push"])
+@pytest.mark.parametrize("use_multi_lock", [False, True])
+def test_exiting_another_readers_block_releases_that_readers_lease(actors, style, use_multi_lock):
+    module, begin = (
+        (redbolt, enter_in_thread) if actors.api == "threads" else (redbolt.asyncio, enter_in_task)
+    )
+    read_locks = [actors.lock("ReadWriteLock", None, name).read for name in "ab"]
+    lock = module.MultiLock(read_locks) if use_multi_lock else read_locks[0]
     first, second = actors.new(), actors.new()
-    end_first, end_second = (actor.do(partial(begin, lock, how)) for actor in (first, second))
+    end_first, end_second = (actor.do(partial(begin, lock, style)) for actor in (first, second))
     second.do(end_first)
     assert not first.do(lambda: lock.held)
-    assert second.do(sides[0].owned)
+    assert second.do(read_locks[0].owned)
     first.do(end_second)
     assert not actors.ask("EXISTS", "a", "b")
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-def test_a_task_keeps_nothing_for_each_name(engine_kind, valkey, lock_type):
+def test_task_does_not_accumulate_leases_or_callbacks_per_lock_name(engine_kind, valkey, lock_type):
     async def work():
         leases = weakref.WeakSet()
         for number in range(50):

@@ -18,15 +18,15 @@ from tests.support.clients import raw
 @pytest.mark.parametrize(
     "kind", ["Lock", "RedLock", "ReentrantLock", "ReentrantRedLock", "FairLock", "FencedLock", "Semaphore"]
 )
-def test_the_result_of_connect_is_a_server_with_its_prefix(actors, valkey, kind):
-    servers, more = redbolt.connect(valkey.url, prefix="shop:"), (1,) * (kind == "Semaphore")
+def test_lock_classes_accept_a_connect_result_and_use_its_prefix(actors, valkey, kind):
+    servers, extra_arguments = redbolt.connect(valkey.url, prefix="shop:"), (1,) * (kind == "Semaphore")
     options = {"engine": actors.engine_kind, "node_timeout": "5s"}
-    for own, key in ({}, "shop:a"), ({}, "shop:a"), ({"prefix": "own:"}, "own:a"):
-        with getattr(actors.classes, kind)(servers, "a", *more, **options, **own):
+    for overrides, key in ({}, "shop:a"), ({}, "shop:a"), ({"prefix": "own:"}, "own:a"):
+        with getattr(actors.classes, kind)(servers, "a", *extra_arguments, **options, **overrides):
             assert raw(valkey, "EXISTS", key)
 
 
-def test_the_other_classes_take_it_too(valkey):
+def test_locker_latch_limiter_and_stock_accept_a_connect_result(valkey):
     servers = redbolt.connect(redbolt.connect(valkey.url, prefix="shop:"), node_timeout=5)
     assert redbolt.Locker(servers).acquire("a")
     assert redbolt.CountDownLatch(servers, "b").set_count(1)
@@ -36,7 +36,7 @@ def test_the_other_classes_take_it_too(valkey):
         assert raw(valkey, "EXISTS", *[f"shop:{key}" for key in (*"abcde", "stock:chair")]) == 6
 
 
-def test_several_servers_are_a_quorum(valkeys):
+def test_connect_result_with_several_servers_is_used_as_a_quorum(valkeys):
     servers = redbolt.connect([node.url for node in valkeys], prefix="shop:", node_timeout=5)
     with pytest.raises(ValueError, match="use red_lock"):
         redbolt.Lock(servers, "a")
@@ -46,13 +46,15 @@ def test_several_servers_are_a_quorum(valkeys):
 
 @pytest.mark.parametrize("as_method", [True, False])
 @pytest.mark.parametrize("name", ["locked", "once", "idempotent"])
-def test_decorators_with_the_result_of_connect(valkey, name, as_method):
+def test_decorators_accept_a_connect_result(valkey, name, as_method):
     servers = redbolt.connect(valkey.url, prefix="shop:", timeout="1h", blocking_timeout=5)
 
     def decorated(function, key):
-        more = {"every": "1h"} if name == "once" else {}
+        extra_arguments = {"every": "1h"} if name == "once" else {}
         make = (
-            getattr(servers, name)(key, **more) if as_method else getattr(redbolt, name)(servers, key, **more)
+            getattr(servers, name)(key, **extra_arguments)
+            if as_method
+            else getattr(redbolt, name)(servers, key, **extra_arguments)
         )
         return make(function)
 
@@ -66,13 +68,13 @@ def test_decorators_with_the_result_of_connect(valkey, name, as_method):
     assert name != "once" or redbolt.admin.reset(servers, "a")
 
 
-def test_a_method_that_skips_does_not_wait(valkey):
+def test_busy_skip_ignores_the_blocking_timeout_from_connect(valkey):
     raw(valkey, "SET", "a", "token")
     servers = redbolt.connect(valkey.url, timeout=5, blocking_timeout="1h")
     assert servers.locked("a", 10, busy="skip", otherwise="busy")(print)() == "busy"
 
 
-def test_leaders_with_the_result_of_connect(valkey):
+def test_leader_uses_the_connect_prefix_but_not_its_timeout(valkey):
     servers = redbolt.connect(valkey.url, prefix="shop:", timeout="1h")
     with servers.leader("a") as first, redbolt.leader(servers, "b") as second:
         assert first.wait("30s")
@@ -88,7 +90,7 @@ def test_leaders_with_the_result_of_connect(valkey):
 
 @each_way
 @pytest.mark.parametrize("hour", [3600, timedelta(hours=1), "1h", "60 min", "PT1H", "3600"], ids=str)
-def test_one_rule_for_durations(actors, valkey, hour):
+def test_duration_arguments_accept_numbers_timedeltas_and_strings(actors, valkey, hour):
     options = {"engine": actors.engine_kind, "node_timeout": "5s"}
     lock = actors.classes.Lock(valkey.url, "a", hour, "1ms", blocking_timeout=hour, **options)
     assert (lock.timeout, lock.blocking_timeout) == (3600, 3600)
@@ -107,7 +109,7 @@ def test_one_rule_for_durations(actors, valkey, hour):
     assert redbolt.Retry(delay=hour).delay == 3600
 
 
-def test_text_that_is_no_duration_is_refused(valkey):
+def test_invalid_duration_string_is_rejected(valkey):
     with pytest.raises(ValueError, match="timeout must be a duration such as"):
         redbolt.Lock(valkey.url, "a", "soon")
     with pytest.raises(TypeError, match="backoff"):
@@ -116,7 +118,7 @@ def test_text_that_is_no_duration_is_refused(valkey):
 
 @pytest.mark.parametrize("api", [redbolt, redbolt.asyncio])
 @pytest.mark.parametrize("url", ["redis://127.0.0.1:1", "zk://127.0.0.1:1"])
-def test_multi_lock_takes_a_list_and_a_name_twice(api, url):
+def test_multi_lock_flattens_lists_and_removes_duplicate_names(api, url):
     locks = api.connect(url).multi_lock(["b", "a", "b"], b"a", "c").locks
     assert [lock._server_key for lock in locks] == [b"a", b"b", b"c"]
 
@@ -135,11 +137,11 @@ def run(code):
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
 
-def test_the_module_for_tasks_needs_no_import():
+def test_module_for_tasks_is_available_after_import_redbolt():
     assert run("import redbolt; print(redbolt.asyncio.Lock.__module__)").stdout == "redbolt.asyncio.lock\n"
 
 
-DJANGO = """
+DJANGO_PROGRAM = """
 import django, redbolt
 from django.conf import settings
 from django.db import transaction
@@ -165,5 +167,5 @@ def sell():
     ],
 )
 def test_a_lock_inside_a_transaction_of_django_warns_once(valkey, engine_kind, code, warnings):
-    logged = run(DJANGO.format(url=valkey.url, engine=engine_kind, code=code)).stderr
+    logged = run(DJANGO_PROGRAM.format(url=valkey.url, engine=engine_kind, code=code)).stderr
     assert logged.count("open the transaction inside the lock") == len(logged.splitlines()) == warnings

@@ -23,30 +23,40 @@ from tests.support.tasks import in_tasks
 
 URL = "redis://127.0.0.1:1"
 LOCK_TYPES = [Lock, ReentrantLock, redbolt.asyncio.Lock, redbolt.asyncio.ReentrantLock]
-TWO = [Decimal(2), Fraction(4, 2), np.float32(2), np.float64(2), np.int64(2), timedelta(seconds=2)]
+TWO_SECONDS = [Decimal(2), Fraction(4, 2), np.float32(2), np.float64(2), np.int64(2), timedelta(seconds=2)]
 
 
-@pytest.mark.parametrize("two", TWO, ids=lambda two: type(two).__name__)
-def test_any_number_or_a_timedelta_is_a_length_of_time(engine_kind: str, valkey: LocalNode, two: Any) -> None:
+@pytest.mark.parametrize("duration", TWO_SECONDS, ids=lambda duration: type(duration).__name__)
+def test_duration_may_be_any_number_type_or_a_timedelta(
+    engine_kind: str, valkey: LocalNode, duration: Any
+) -> None:
     options: dict[str, Any] = {
-        "sleep": two,
-        "blocking_timeout": two,
-        "node_timeout": two,
+        "sleep": duration,
+        "blocking_timeout": duration,
+        "node_timeout": duration,
         "engine": engine_kind,
     }
-    lock = Lock(valkey.url, "name", two, retry=Retry(delay=two, max_delay=two), **options)
+    lock = Lock(valkey.url, "name", duration, retry=Retry(delay=duration, max_delay=duration), **options)
     assert (lock.timeout, lock.sleep, lock.blocking_timeout, lock.retry.delay) == (2, 2, 2, 2)
-    assert lock.acquire(two, True, two)
+    assert lock.acquire(duration, True, duration)
     assert 1500 < raw(valkey, "PTTL", "name") <= 2000
-    assert lock.extend(two, replace_ttl=True)
-    assert lock.lost.wait(two * 0) is False
+    assert lock.extend(duration, replace_ttl=True)
+    assert lock.lost.wait(duration * 0) is False
     lock.release()
-    renewed = Lock(valkey.url, "name", two, renew=True, max_hold=two, restart_grace=two, engine=engine_kind)
+    renewed = Lock(
+        valkey.url,
+        "name",
+        duration,
+        renew=True,
+        max_hold=duration,
+        restart_grace=duration,
+        engine=engine_kind,
+    )
     assert renewed.timeout == 2
-    assert redbolt.Locker(valkey.url, engine=engine_kind).acquire("other", two)
+    assert redbolt.Locker(valkey.url, engine=engine_kind).acquire("other", duration)
 
 
-def test_whole_numbers_of_any_type_count(valkey: LocalNode) -> None:
+def test_integer_options_accept_numpy_integers(valkey: LocalNode) -> None:
     lock = RedLock(
         [valkey.url],
         retry_count=np.int64(2),
@@ -58,9 +68,9 @@ def test_whole_numbers_of_any_type_count(valkey: LocalNode) -> None:
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_names_of_arguments_from_elsewhere(lock_type: Any) -> None:
-    for name, here in (("ttl", "timeout="), ("expire", "timeout="), ("auto_renewal", "renew=True")):
-        with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}': .*{here}"):
+def test_error_for_another_librarys_argument_names_the_equivalent(lock_type: Any) -> None:
+    for name, equivalent in (("ttl", "timeout="), ("expire", "timeout="), ("auto_renewal", "renew=True")):
+        with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}': .*{equivalent}"):
             lock_type(URL, "name", **{name: 5})
     with pytest.raises(TypeError, match=r"unexpected keyword argument 'nonsense'$"):
         lock_type(URL, "name", nonsense=5)
@@ -68,7 +78,7 @@ def test_names_of_arguments_from_elsewhere(lock_type: Any) -> None:
         RedLock([URL], "name", masters=5)
 
 
-def test_an_acquire_as_elsewhere() -> None:
+def test_threading_style_acquire_arguments_raise_with_a_hint() -> None:
     lock = Lock(URL, "name")
     with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
         lock.acquire(timeout=5)
@@ -77,7 +87,9 @@ def test_an_acquire_as_elsewhere() -> None:
 
 
 @in_tasks
-async def test_an_acquire_as_elsewhere_by_a_task(engine_kind: str, loop_kind: str) -> None:
+async def test_asyncio_timeout_argument_and_wrong_with_form_raise_with_a_hint(
+    engine_kind: str, loop_kind: str
+) -> None:
     lock = redbolt.asyncio.Lock(URL, "name", engine=engine_kind)
     with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
         await lock.acquire(timeout=5)
@@ -91,7 +103,7 @@ async def test_an_acquire_as_elsewhere_by_a_task(engine_kind: str, loop_kind: st
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_what_would_have_no_effect_cannot_be_set(lock_type: Any) -> None:
+def test_fixed_options_cannot_be_changed_after_construction(lock_type: Any) -> None:
     lock = lock_type(URL, "name", 5)
     for name in ("timeout", "name", "sleep", "thread_local"):
         with pytest.raises(AttributeError, match=f"{name} of a .* cannot be changed"):
@@ -105,8 +117,8 @@ def test_what_would_have_no_effect_cannot_be_set(lock_type: Any) -> None:
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_what_is_set_is_checked_as_in_the_constructor(lock_type: Any) -> None:
-    """Otherwise it fails when the lock is first contended."""
+def test_assigned_options_are_validated_like_constructor_arguments(lock_type: Any) -> None:
+    """Otherwise an invalid value would fail only when the lock is first contended."""
     lock = lock_type(URL, "name", sleep=0.3, retry=redbolt.Retry(count=5))
     for name, value, error in (
         ("blocking", None, TypeError),
@@ -126,29 +138,29 @@ def test_what_is_set_is_checked_as_in_the_constructor(lock_type: Any) -> None:
 def test_a_lock_can_be_subclassed_pickled_and_patched(engine_kind: str, valkey: LocalNode) -> None:
     """Derived classes have attributes of their own, tests replace methods, some settings may be changed."""
 
-    class Own(Lock):
+    class CustomLock(Lock):
         def __init__(self, url: str) -> None:
             self.tag = "before"
             super().__init__(url, "name", engine=engine_kind)
             self.note = "after"
 
-    lock = Own(valkey.url)
+    lock = CustomLock(valkey.url)
     lock.later = 1  # type: ignore[attr-defined]
     assert (lock.tag, lock.note) == ("before", "after")
-    sent = pickle.loads(pickle.dumps(Sent(valkey.url)))
-    assert (sent.tag, sent.name) == ("before", "name")
+    unpickled = pickle.loads(pickle.dumps(PicklableLock(valkey.url)))
+    assert (unpickled.tag, unpickled.name) == ("before", "name")
     with patch.object(lock, "acquire", return_value=7):
         assert lock.acquire() == 7
     lock.blocking = False
     with lock:
-        assert Own(valkey.url).acquire(blocking=False) is False
-        other = Own(valkey.url)
+        assert CustomLock(valkey.url).acquire(blocking=False) is False
+        other = CustomLock(valkey.url)
         other.blocking = False
         with pytest.raises(LockTimeout):
             other.__enter__()
 
 
-class Sent(Lock):
+class PicklableLock(Lock):
     """A derived class that can be pickled, because it is defined in a module."""
 
     def __init__(self, url: str) -> None:
@@ -157,7 +169,7 @@ class Sent(Lock):
 
 
 @pytest.mark.parametrize("lock_type", [*LOCK_TYPES, RedLock, redbolt.asyncio.RedLock])
-def test_a_lock_that_is_not_held_can_be_sent(lock_type: Any, valkey: LocalNode) -> None:
+def test_unheld_lock_can_be_pickled_and_copied(lock_type: Any, valkey: LocalNode) -> None:
     nodes: Any = [valkey.url] if issubclass(lock_type, (RedLock, redbolt.asyncio.RedLock)) else valkey.url
     lock = lock_type(nodes, "name", 5, prefix="app:", blocking_timeout=3)
     lock.blocking = False
@@ -168,7 +180,7 @@ def test_a_lock_that_is_not_held_can_be_sent(lock_type: Any, valkey: LocalNode) 
         assert other.nodes == lock.nodes
 
 
-def test_a_lock_that_is_held_cannot_be_sent(engine_kind: str, valkey: LocalNode) -> None:
+def test_held_lock_cannot_be_pickled(engine_kind: str, valkey: LocalNode) -> None:
     lock = Lock(valkey.url, "name", engine=engine_kind)
     with lock:
         with pytest.raises(TypeError, match=r"is held.*release it first"):
@@ -178,7 +190,7 @@ def test_a_lock_that_is_held_cannot_be_sent(engine_kind: str, valkey: LocalNode)
         assert other.owned()
 
 
-def test_a_refused_grant_is_false(engine_kind: str, valkey: LocalNode) -> None:
+def test_result_of_a_refused_manager_lock_is_falsy(engine_kind: str, valkey: LocalNode) -> None:
     manager = RedLock([valkey.url], retry_count=1, engine=engine_kind, node_timeout=PATIENT)
     first, second = (manager.lock("name", 10_000) for _ in range(2))
     assert first
@@ -188,7 +200,7 @@ def test_a_refused_grant_is_false(engine_kind: str, valkey: LocalNode) -> None:
     assert manager.unlock("name", first["token"])
 
 
-def test_a_name_that_another_kind_of_lock_has(engine_kind: str, valkey: LocalNode) -> None:
+def test_timeout_error_says_that_another_lock_type_uses_the_name(engine_kind: str, valkey: LocalNode) -> None:
     plain, reentrant = (
         lock_type(valkey.url, "name", engine=engine_kind, blocking_timeout=0.01)
         for lock_type in (Lock, ReentrantLock)
@@ -199,19 +211,19 @@ def test_a_name_that_another_kind_of_lock_has(engine_kind: str, valkey: LocalNod
         reentrant.__enter__()
 
 
-RULES = {
+INSUFFICIENT_ACL_RULES = {
     "no channel": ("~*", "+@all"),
     "no further keys": ("~name", "&*", "+@all"),
     "no deletes": ("~*", "&*", "+@all", "-hdel"),
 }
 
 
-@pytest.mark.parametrize("rules", RULES)
+@pytest.mark.parametrize("rules", INSUFFICIENT_ACL_RULES)
 def test_a_reentrant_lock_without_all_permissions_is_not_acquired(
     engine_kind: str, valkey: LocalNode, rules: str
 ) -> None:
     with Client(valkey) as admin:
-        assert admin.ask("ACL", "SETUSER", "app", "reset", "on", ">pw", *RULES[rules]) == OK
+        assert admin.ask("ACL", "SETUSER", "app", "reset", "on", ">pw", *INSUFFICIENT_ACL_RULES[rules]) == OK
         try:
             lock = ReentrantLock(f"redis://app:pw@127.0.0.1:{valkey.port}", "name", 5, engine=engine_kind)
             with pytest.raises(redbolt.SetupError):
@@ -237,7 +249,7 @@ def test_a_release_without_publish_permission_deletes_the_key(engine_kind: str, 
 
 
 @pytest.mark.parametrize("lock_type", [Lock, redbolt.ReentrantLock, redbolt.asyncio.Lock])
-def test_the_client_may_be_named_as_in_redis_py(lock_type: Any) -> None:
+def test_client_may_be_passed_by_the_redis_or_valkey_keyword(lock_type: Any) -> None:
     assert lock_type(redis=URL, name="name").nodes == lock_type(valkey=URL, name="name").nodes
     with pytest.raises(TypeError, match="'redis': pass the server as client="):
         lock_type(URL, "name", redis=URL)
@@ -245,12 +257,12 @@ def test_the_client_may_be_named_as_in_redis_py(lock_type: Any) -> None:
         lock_type(redis=URL)
 
 
-def test_local_is_for_reading_unless_a_subclass_has_its_own() -> None:
-    class Own(Lock):
+def test_local_attribute_is_read_only_unless_a_subclass_assigns_its_own() -> None:
+    class CustomLock(Lock):
         def __init__(self) -> None:
             super().__init__(URL, "name")
             self.local = "its own"
 
-    assert Own().local == "its own"
+    assert CustomLock().local == "its own"
     with pytest.raises(AttributeError, match="hand_over"):
         Lock(URL, "name").local.token = b"token"

@@ -5,7 +5,7 @@ import pytest
 from redbolt._base import log
 
 
-def test_each_cause_is_logged_once(caplog, monkeypatch):
+def test_background_thread_logs_each_exception_type_once(caplog, monkeypatch):
     monkeypatch.setattr(log, "_ERROR_BACKOFF_S", 0)
     survivor = log.ErrorGuard("the thread")
     for kind in (KeyError, KeyError, OSError, KeyError):
@@ -16,6 +16,6 @@ def test_each_cause_is_logged_once(caplog, monkeypatch):
     assert set(caplog.messages) == {"the thread continues after an error"}
 
 
-def test_the_exit_of_a_thread_is_no_error():
+def test_system_exit_in_a_background_thread_is_not_suppressed():
     with pytest.raises(SystemExit), log.ErrorGuard("the thread"):
         raise SystemExit

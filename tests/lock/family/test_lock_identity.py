@@ -18,7 +18,7 @@ from tests.support.clients import eventually, raw
 from tests.support.event_loops import awaited
 from tests.support.requests import InBackground
 
-KINDS = {
+LOCK_FACTORIES = {
     "reentrant": lambda module, client, **options: module.ReentrantLock(client, "name", **options),
     "red": lambda module, client, **options: module.ReentrantRedLock([client], "name", **options),
     "fair": lambda module, client, **options: module.FairLock(client, "name", **options),
@@ -27,7 +27,7 @@ KINDS = {
     "write": lambda module, client, **options: module.ReadWriteLock(client, "name", **options).write,
 }
 SETTINGS = ["protocol=3", "client_name=shop", "socket_connect_timeout=3"]
-each_kind = pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+each_lock_type = pytest.mark.parametrize("make", LOCK_FACTORIES.values(), ids=LOCK_FACTORIES)
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def cluster():
 
 
 @pytest.fixture
-def powerless(valkey):
+def unprivileged_user(valkey):
     raw(valkey, "ACL", "SETUSER", "powerless", "on", ">word", "-@all")
     yield "powerless"
     raw(valkey, "ACL", "DELUSER", "powerless")
@@ -49,9 +49,9 @@ async def enter(stack, lock):
     return stack.enter_context(lock)
 
 
-@each_kind
+@each_lock_type
 @pytest.mark.parametrize("setting", SETTINGS)
-def test_a_block_nests_through_a_client_with_other_settings(engine_kind, valkey, module, make, setting):
+def test_reentry_works_through_a_client_with_other_settings(engine_kind, valkey, module, make, setting):
     async def main():
         async with AsyncExitStack() as outside:
             outer = await enter(outside, make(module, valkey.url, engine=engine_kind))
@@ -66,15 +66,17 @@ def test_a_block_nests_through_a_client_with_other_settings(engine_kind, valkey,
     assert not raw(valkey, "EXISTS", "name")
 
 
-@each_kind
-def test_all_commands_use_the_client_that_has_acquired_the_lock(engine_kind, valkey, module, make, powerless):
-    """On two connections they could overtake one another. The second client can send nothing at all."""
+@each_lock_type
+def test_all_commands_use_the_client_that_has_acquired_the_lock(
+    engine_kind, valkey, module, make, unprivileged_user
+):
+    """On two connections, commands could be reordered. The second client has no permissions at all."""
 
     async def main():
         outer = make(module, valkey.url, engine=engine_kind, timeout=10)
         inner = make(
             module,
-            redbolt.Node(valkey.host, valkey.port, username=powerless, password="word"),
+            redbolt.Node(valkey.host, valkey.port, username=unprivileged_user, password="word"),
             engine="pure",
             timeout=50,
         )
@@ -91,7 +93,7 @@ def test_all_commands_use_the_client_that_has_acquired_the_lock(engine_kind, val
     assert not raw(valkey, "EXISTS", "name")
 
 
-def test_an_inner_hold_starts_the_renewal(engine_kind, valkey):
+def test_reentry_through_another_client_can_start_renewal(engine_kind, valkey):
     outer = redbolt.ReentrantLock(valkey.url, "name", timeout=2, engine=engine_kind)
     inner = redbolt.ReentrantLock(f"{valkey.url}?protocol=3", "name", timeout=2, renew=True, engine="pure")
     with outer, inner:
@@ -99,7 +101,7 @@ def test_an_inner_hold_starts_the_renewal(engine_kind, valkey):
         eventually(lambda: raw(valkey, "PEXPIRETIME", "name") > first + 100, 10)
 
 
-def test_the_last_release_serves_those_who_wait_through_the_first_client(engine_kind, valkey):
+def test_final_release_through_another_client_wakes_waiters_of_the_first_client(engine_kind, valkey):
     outer = redbolt.ReentrantLock(valkey.url, "name", timeout=60, engine=engine_kind)
     inner = redbolt.ReentrantLock(f"{valkey.url}?protocol=3", "name", timeout=60, engine=engine_kind)
     assert outer.acquire()
@@ -110,7 +112,7 @@ def test_the_last_release_serves_those_who_wait_through_the_first_client(engine_
     assert waiter.result() is True
 
 
-def test_the_nodes_of_a_quorum_may_be_in_another_order(engine_kind, valkeys):
+def test_reentry_works_with_the_same_nodes_in_another_order(engine_kind, valkeys):
     urls = [node.url for node in valkeys]
     outer, inner = (
         redbolt.ReentrantRedLock(order, "name", timeout=60, engine=engine_kind, node_timeout=2)
@@ -125,7 +127,7 @@ def test_the_nodes_of_a_quorum_may_be_in_another_order(engine_kind, valkeys):
     assert ask_all(valkeys, "EXISTS", "name") == [1, 1, 0, 0, 0]
 
 
-def test_a_writer_reads_and_a_reader_cannot_write_through_another_client(engine_kind, valkey, module):
+def test_downgrade_works_and_upgrade_raises_through_another_client(engine_kind, valkey, module):
     async def main():
         first = module.ReadWriteLock(valkey.url, "name", engine=engine_kind)
         second = module.ReadWriteLock(f"{valkey.url}?protocol=3", "name", engine="pure")
@@ -141,13 +143,13 @@ def test_a_writer_reads_and_a_reader_cannot_write_through_another_client(engine_
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_a_plain_lock_does_not_wait_for_itself(engine_kind, valkey, local_queue):
+def test_self_deadlock_is_detected_through_a_client_with_other_settings(engine_kind, valkey, local_queue):
     with redbolt.Lock(valkey.url, "name", timeout=5, engine=engine_kind, local_queue=local_queue):
         with pytest.raises(redbolt.LockError, match="wait for itself"):
             redbolt.Lock(f"{valkey.url}?protocol=3", "name", engine="pure").acquire()
 
 
-def test_another_database_has_another_lock(engine_kind, valkey):
+def test_same_name_in_another_database_is_a_separate_lock(engine_kind, valkey):
     locks = [
         redbolt.ReentrantLock(redbolt.Node(valkey.host, valkey.port, db=db), "name", engine=engine_kind)
         for db in (0, 1)
@@ -156,7 +158,7 @@ def test_another_database_has_another_lock(engine_kind, valkey):
         assert [lock.hold_count for lock in locks] == [1, 1]
 
 
-def test_a_connection_class_may_lead_to_another_server(valkeys):
+def test_custom_connections_to_different_servers_give_separate_locks(valkeys):
     class Tunnel(redis.Connection):
         def __init__(self, target, **settings):
             super().__init__(**settings)
@@ -166,27 +168,29 @@ def test_a_connection_class_may_lead_to_another_server(valkeys):
             self.port = self.target
             return super()._connect()
 
-    def through(node):
+    def lock_through_tunnel(node):
         pool = redis.ConnectionPool(Tunnel, host=valkeys[0].host, port=valkeys[0].port, target=node.port)
         return redbolt.ReentrantLock(redis.Redis(connection_pool=pool), "name")
 
-    with through(valkeys[1]), through(valkeys[2]):
+    with lock_through_tunnel(valkeys[1]), lock_through_tunnel(valkeys[2]):
         assert [raw(valkeys[at], "EXISTS", "name") for at in (1, 2)] == [1, 1]
 
 
-def test_a_plain_lock_does_not_wait_for_itself_through_a_connection_class(valkey):
-    class Traced(redis.Connection):
+def test_self_deadlock_is_detected_through_a_custom_connection_class(valkey):
+    class TracedConnection(redis.Connection):
         def _connect(self):
             return super()._connect()
 
-    client = redis.Redis(connection_pool=redis.ConnectionPool(Traced, host=valkey.host, port=valkey.port))
+    client = redis.Redis(
+        connection_pool=redis.ConnectionPool(TracedConnection, host=valkey.host, port=valkey.port)
+    )
 
     with redbolt.Lock(valkey.url, "name", timeout=20):
         with pytest.raises(redbolt.LockError, match="it would wait for itself"):
             redbolt.Lock(client, "name").acquire()
 
 
-def test_a_hold_outlives_the_connections_of_its_client(engine_kind, cluster):
+def test_reentry_works_after_the_acquiring_client_is_garbage_collected(engine_kind, cluster):
     url = f"cluster://{cluster[0].host}:{cluster[0].port}"
     assert redbolt.ReentrantLock(f"{url}?client_name=gone", "kept", timeout=30, engine=engine_kind).acquire()
     gc.collect()
@@ -198,7 +202,7 @@ def test_a_hold_outlives_the_connections_of_its_client(engine_kind, cluster):
 
 
 @pytest.mark.parametrize("older_first", [True, False])
-def test_a_cluster_client_whose_seeds_are_rewritten(engine_kind, cluster, older_first):
+def test_lock_identity_survives_a_cluster_client_rewriting_its_seed_nodes(engine_kind, cluster, older_first):
     async def main():
         client = RedisCluster(host=cluster[0].host, port=cluster[0].port)
 
@@ -223,7 +227,7 @@ def test_a_cluster_client_whose_seeds_are_rewritten(engine_kind, cluster, older_
 
 
 @pytest.mark.slow
-def test_another_cluster_has_another_lock(engine_kind, cluster):
+def test_same_name_in_another_cluster_is_a_separate_lock(engine_kind, cluster):
     async def main(second):
         async with AsyncExitStack() as stack:
             for servers in (cluster, second):
@@ -238,12 +242,12 @@ def test_another_cluster_has_another_lock(engine_kind, cluster):
         asyncio.run(main(second))
 
 
-def test_a_later_acquisition_uses_its_own_login(engine_kind, valkey, module, powerless):
+def test_later_acquisition_uses_its_own_credentials(engine_kind, valkey, module, unprivileged_user):
     async def main():
         first = module.ReentrantLock(valkey.url, "name", engine=engine_kind)
         assert await awaited(first.acquire())
         await awaited(first.release())
-        node = redbolt.Node(valkey.host, valkey.port, username=powerless, password="word")
+        node = redbolt.Node(valkey.host, valkey.port, username=unprivileged_user, password="word")
         with pytest.raises(redbolt.SetupError):
             await awaited(module.ReentrantLock(node, "name", engine=engine_kind).acquire())
 

@@ -13,7 +13,8 @@ from tests.support.resp import error
 CALLS = {
     "count_down": ("CountDownLatch", lambda latch: latch.count_down(), b"4"),
     "release": ("PlainSemaphore", lambda permits: permits.release(), b"6"),
-    "acquire": ("PlainSemaphore", lambda permits: permits.acquire(blocking=False), b"5"),  # it is undone
+    # The acquire is undone.
+    "acquire": ("PlainSemaphore", lambda permits: permits.acquire(blocking=False), b"5"),
 }
 
 
@@ -35,7 +36,7 @@ class FailingProxy(Proxy):
 
 @pytest.mark.parametrize("api", WAYS)
 @pytest.mark.parametrize("name", CALLS)
-def test_a_count_changes_once(engine_kind, valkey, api, name):
+def test_counter_update_is_not_applied_twice_after_a_proxy_error(engine_kind, valkey, api, name):
     kind, call, expected = CALLS[name]
     with FailingProxy(valkey) as proxy:
         direct, proxied = Actors(api, engine_kind, valkey), Actors(api, engine_kind, proxy)
@@ -49,7 +50,7 @@ def test_a_count_changes_once(engine_kind, valkey, api, name):
         direct.close()
 
 
-def test_time_is_added_once(engine_kind, valkey, monkeypatch):
+def test_compat_extend_is_not_applied_twice_after_a_proxy_error(engine_kind, valkey, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with FailingProxy(valkey) as proxy, Redis.from_url(valkey.url) as direct:
         first = Lock(direct, "other", 100)

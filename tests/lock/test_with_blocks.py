@@ -26,7 +26,7 @@ NAME = "name"
 LOCK_TYPES = [redbolt.Lock, redbolt.ReentrantLock]
 
 
-class Hand:
+class WorkerThread:
     """A thread that runs calls one at a time."""
 
     def __init__(self) -> None:
@@ -35,26 +35,26 @@ class Hand:
     def __call__(self, call: Callable[..., Any], *arguments: Any) -> Any:
         return self._pool.submit(call, *arguments).result(20 * SLACK)
 
-    def begin(self, call: Callable[..., Any], *arguments: Any) -> Any:
+    def submit(self, call: Callable[..., Any], *arguments: Any) -> Any:
         return self._pool.submit(call, *arguments)
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         self._pool.shutdown()
 
 
 @pytest.fixture
-def hands() -> Iterator[tuple[Hand, Hand, Hand]]:
-    made = Hand(), Hand(), Hand()
-    yield made
-    for hand in made:
-        hand.end()
+def threads() -> Iterator[tuple[WorkerThread, WorkerThread, WorkerThread]]:
+    workers = WorkerThread(), WorkerThread(), WorkerThread()
+    yield workers
+    for thread in workers:
+        thread.shutdown()
 
 
-def is_there(node: LocalNode) -> bool:
+def key_exists(node: LocalNode) -> bool:
     return bool(raw(node, "EXISTS", NAME))
 
 
-def block(lock: Any) -> Iterator[None]:
+def generator_block(lock: Any) -> Iterator[None]:
     """A generator like a fixture or a dependency: its block may begin and end in different threads."""
     with lock:
         yield
@@ -63,45 +63,45 @@ def block(lock: Any) -> Iterator[None]:
 # ---- threads ----
 
 
-def test_a_block_is_renewed_though_the_thread_that_began_it_has_ended(
+def test_block_is_still_renewed_after_its_entering_thread_exits(
     engine_kind: str, valkey: LocalNode, clock: Any
 ) -> None:
     lock = redbolt.Lock(valkey.url, NAME, 10, renew=True, engine=engine_kind)
-    made, first = block(lock), Hand()
-    first(next, made)
+    generator, first = generator_block(lock), WorkerThread()
+    first(next, generator)
     lease = lock._open_blocks[0].lease
-    first.end()
+    first.shutdown()
     clock(5)
     eventually(lambda: lease.left() > 8, what="it is renewed")
-    assert next(made, "over") == "over"
-    assert not is_there(valkey)
+    assert next(generator, "over") == "over"
+    assert not key_exists(valkey)
 
 
 def test_a_block_that_outlives_its_lease_does_not_release_the_next_holders_lock(
-    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any
+    engine_kind: str, valkey: LocalNode, threads: Any, clock: Any
 ) -> None:
     """Threads share one lock object: the first block outlives its lease, and the second holds the lock."""
     lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
-    first, second, _ = hands
-    slow, next_one = block(lock), block(lock)
+    first, second, _ = threads
+    slow, next_block = generator_block(lock), generator_block(lock)
     first(next, slow)
     clock(11)
     raw(valkey, "DEL", NAME)
-    second(next, next_one)
+    second(next, next_block)
     with pytest.raises(LockLost):
         first(next, slow)
-    assert is_there(valkey)
+    assert key_exists(valkey)
     assert lock.held
-    assert second(next, next_one, "over") == "over"
-    assert not is_there(valkey)
+    assert second(next, next_block, "over") == "over"
+    assert not key_exists(valkey)
 
 
-def test_a_release_after_the_lease_leaves_the_next_holder_alone(
-    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any
+def test_release_after_expiry_does_not_release_the_next_holders_lock(
+    engine_kind: str, valkey: LocalNode, threads: Any, clock: Any
 ) -> None:
-    """The same without ``with`` blocks: a thread that has acquired the lock releases its own lease."""
+    """Even without a ``with`` block, a thread that has acquired the lock releases only its own lease."""
     lock = redbolt.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
-    first, second, third = hands
+    first, second, third = threads
     assert first(lock.acquire)
     clock(11)
     raw(valkey, "DEL", NAME)
@@ -111,74 +111,74 @@ def test_a_release_after_the_lease_leaves_the_next_holder_alone(
         first(lock.extend, 5)
     with pytest.raises(LockLost):
         first(lock.release)
-    assert is_there(valkey)
+    assert key_exists(valkey)
     third(lock.release)  # any thread may release the current lease
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
-@pytest.mark.parametrize("way", ["another object", "a known loss", "an unanswered release"])
-def test_a_late_release_leaves_the_next_holder_alone(
-    engine_kind: str, valkey: LocalNode, hands: Any, clock: Any, way: str
+@pytest.mark.parametrize("scenario", ["another object", "a known loss", "an unanswered release"])
+def test_late_release_does_not_release_the_next_holders_lock(
+    engine_kind: str, valkey: LocalNode, threads: Any, clock: Any, scenario: str
 ) -> None:
-    """Also if others have had the lock in between, if the first holder knows of its loss, or if it repeats a
-    release.
+    """The cases: another lock object has held the lock in between, the first holder knows of its loss, or it
+    retries an unconfirmed release.
     """
     lock = redbolt.Lock(valkey.url, NAME, 600, thread_local=False, node_timeout=5, engine=engine_kind)
     other = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
-    first, second, _ = hands
+    first, second, _ = threads
     assert first(lock.acquire)
-    if way == "an unanswered release":
+    if scenario == "an unanswered release":
         valkey.pause()
         with pytest.raises(ReleaseUnconfirmed):
             fast_forward(clock, partial(first, lock.release))
         valkey.resume()
-        eventually(lambda: not is_there(valkey))
+        eventually(lambda: not key_exists(valkey))
     else:
         raw(valkey, "DEL", NAME)
-    if way == "a known loss":
+    if scenario == "a known loss":
         with pytest.raises(LockLost):
             first(lock.extend, 5)
-    if way == "another object":
+    if scenario == "another object":
         assert second(other.acquire)
         second(other.release)
     assert second(partial(lock.acquire, blocking_timeout=5))
-    if way == "an unanswered release":
+    if scenario == "an unanswered release":
         first(lock.release)
     else:
         with pytest.raises(LockLost):
             first(lock.release)
-    assert is_there(valkey)
+    assert key_exists(valkey)
     first(lock.release)  # any thread may release the current lease
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
 def test_a_pool_thread_does_not_hold_the_lock_of_another_request(
-    engine_kind: str, valkey: LocalNode, hands: Any
+    engine_kind: str, valkey: LocalNode, threads: Any
 ) -> None:
     """Web frameworks run each call in a thread pool, in a copy of the request's context. A thread that enters
     the block of one request does not hold the lock when it serves another request.
     """
     lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=engine_kind)
     plain = redbolt.Lock(valkey.url, "plain", 20, engine=engine_kind)
-    first, second, _ = hands
+    first, second, _ = threads
 
     def run(call: Callable[..., Any], *arguments: Any) -> Any:
         return contextvars.copy_context().run(call, *arguments)
 
     for one in (lock, plain):
-        made = block(one)
-        first(run, next, made)
+        generator = generator_block(one)
+        first(run, next, generator)
         assert first(run, lambda one=one: one.acquire(blocking=False)) is False
         assert first(run, lambda one=one: one.held) is False
         with pytest.raises(LockNotOwned):
             first(run, one.release)
-        waiting = first.begin(run, one.acquire)
-        assert second(run, next, made, "over") == "over"
+        waiting = first.submit(run, one.acquire)
+        assert second(run, next, generator, "over") == "over"
         assert waiting.result(20 * SLACK)
         first(run, one.release)
 
 
-def test_a_wrapper_around_a_block_is_reentrant(engine_kind: str, valkey: LocalNode) -> None:
+def test_reentry_works_through_contextmanager_and_exit_stack(engine_kind: str, valkey: LocalNode) -> None:
     lock = redbolt.ReentrantLock(valkey.url, NAME, 20, engine=engine_kind)
 
     @contextmanager
@@ -189,10 +189,10 @@ def test_a_wrapper_around_a_block_is_reentrant(engine_kind: str, valkey: LocalNo
     with wrapped(), wrapped(), ExitStack() as stack:
         stack.enter_context(lock)
         assert lock.hold_count == 3
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
-def test_what_was_acquired_after_a_loss_ends_with_the_block(
+def test_block_exit_releases_a_lease_acquired_after_a_loss(
     engine_kind: str, valkey: LocalNode, clock: Any
 ) -> None:
     lock = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
@@ -202,7 +202,7 @@ def test_what_was_acquired_after_a_loss_ends_with_the_block(
             raw(valkey, "DEL", NAME)
             assert not lock.held
             assert lock.acquire()
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
@@ -212,9 +212,9 @@ def test_a_block_can_release_and_acquire_its_lock_again(
     lock = lock_type(valkey.url, NAME, 10, engine=engine_kind)
     with lock:
         lock.release()
-        assert not is_there(valkey)
+        assert not key_exists(valkey)
         lock.acquire()
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
     with pytest.raises(LockNotOwned):
         with lock:
             lock.release()
@@ -227,24 +227,26 @@ def test_a_block_can_release_and_acquire_its_lock_again(
 
 
 def test_a_lease_handed_over_inside_a_block_belongs_to_the_adopter(
-    engine_kind: str, valkey: LocalNode, hands: Any
+    engine_kind: str, valkey: LocalNode, threads: Any
 ) -> None:
     lock = redbolt.Lock(valkey.url, NAME, 10, engine=engine_kind)
     with pytest.raises(LockNotOwned):
         with lock:
             assert lock.lease is not None
             lease = lock.lease.hand_over()
-            hands[0](lock.adopt, lease)
-            assert hands[0](lambda: lock.held)
-            assert hands[0](lock.extend, 5)
-    assert is_there(valkey)
-    hands[0](lock.release)
-    assert not is_there(valkey)
+            threads[0](lock.adopt, lease)
+            assert threads[0](lambda: lock.held)
+            assert threads[0](lock.extend, 5)
+    assert key_exists(valkey)
+    threads[0](lock.release)
+    assert not key_exists(valkey)
 
 
-def test_a_loss_is_asked_for_where_the_lock_is_held(engine_kind: str, valkey: LocalNode, hands: Any) -> None:
+def test_reading_lost_in_a_non_holder_thread_raises_lock_not_owned(
+    engine_kind: str, valkey: LocalNode, threads: Any
+) -> None:
     lock = redbolt.Lock(valkey.url, NAME, 1, renew=True, engine=engine_kind)
-    helper, *_ = hands
+    helper, *_ = threads
     assert helper(lambda: lock.lost.is_set()) is False  # the lock is not held
     lock.acquire()
     lost = lock.lost
@@ -258,7 +260,7 @@ def test_a_loss_is_asked_for_where_the_lock_is_held(engine_kind: str, valkey: Lo
         lock.release()
 
 
-def test_the_holder_asks_again(engine_kind: str, valkey: LocalNode) -> None:
+def test_second_acquire_by_the_holder_returns_false_or_raises(engine_kind: str, valkey: LocalNode) -> None:
     """A call that does not wait returns False. A call that would wait for its own lock raises an error."""
     lock = redbolt.Lock(valkey.url, NAME, engine=engine_kind)
     with lock:
@@ -269,11 +271,11 @@ def test_the_holder_asks_again(engine_kind: str, valkey: LocalNode) -> None:
         assert lock.owned()
 
 
-@pytest.mark.parametrize("alone", [False, True])
-def test_the_holder_waits_for_itself_by_another_object(
-    engine_kind: str, valkey: LocalNode, alone: bool
+@pytest.mark.parametrize("no_local_queue", [False, True])
+def test_self_deadlock_is_detected_through_another_lock_object(
+    engine_kind: str, valkey: LocalNode, no_local_queue: bool
 ) -> None:
-    options: dict[str, Any] = {"engine": engine_kind, "local_queue": not alone}
+    options: dict[str, Any] = {"engine": engine_kind, "local_queue": not no_local_queue}
     with redbolt.Lock(valkey.url, NAME, **options):
         for url in (valkey.url, valkey.url.replace("127.0.0.1", "localhost")):
             other = redbolt.Lock(url, NAME, **options)
@@ -284,8 +286,8 @@ def test_the_holder_waits_for_itself_by_another_object(
         assert redbolt.Lock(valkey.url, "another", **options).acquire()
 
 
-def test_the_longest_lease_of_the_open_holds_counts(engine_kind: str, valkey: LocalNode) -> None:
-    def life() -> float:
+def test_ttl_follows_the_longest_lease_of_the_open_holds(engine_kind: str, valkey: LocalNode) -> None:
+    def ttl() -> float:
         return raw(valkey, "PTTL", NAME) / 1000
 
     def lock(timeout: float | None, **options: Any) -> redbolt.ReentrantLock:
@@ -294,18 +296,18 @@ def test_the_longest_lease_of_the_open_holds_counts(engine_kind: str, valkey: Lo
     with lock(60) as outer:
         for inner in (lock(1), lock(1, renew=True)):
             with inner:
-                assert life() > 50
-            assert life() > 50
+                assert ttl() > 50
+            assert ttl() > 50
         with lock(3600):
-            assert life() > 3500
-        assert 50 < life() <= 60
+            assert ttl() > 3500
+        assert 50 < ttl() <= 60
         outer.extend(600, replace_ttl=True)
         with lock(1):
-            assert life() > 500  # the outer hold asked for this lease
-        assert life() > 500
+            assert ttl() > 500  # the outer hold asked for this lease
+        assert ttl() > 500
 
 
-def test_a_renewed_hold_inside_of_a_fixed_one_is_renewed(
+def test_renewing_hold_inside_a_fixed_hold_renews_only_while_open(
     engine_kind: str, valkey: LocalNode, clock: Any
 ) -> None:
     fixed = redbolt.ReentrantLock(valkey.url, NAME, 12, engine=engine_kind)
@@ -323,7 +325,7 @@ def test_a_renewed_hold_inside_of_a_fixed_one_is_renewed(
         with renewed:
             clock(8)
             eventually(lambda: fixed.left() > 11, what="it is renewed again")
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
 def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(engine_kind: str, valkey: LocalNode) -> None:
@@ -340,24 +342,24 @@ def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(engine_kind: st
     job.lock.acquire()
     del job
     gc.collect()
-    eventually(lambda: not is_there(valkey), what="nobody renews it")
+    eventually(lambda: not key_exists(valkey), what="nobody renews it")
 
 
-def test_a_token_that_was_read_is_not_the_next_holders(
-    engine_kind: str, valkey: LocalNode, hands: Any
+def test_exposed_token_cannot_release_the_next_holders_lock(
+    engine_kind: str, valkey: LocalNode, threads: Any
 ) -> None:
     first, second = (redbolt.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
     first.acquire()
     assert first.lease is not None
     lease, token = first.lease, first.lease.token
-    waiting = hands[0].begin(second.acquire)
+    waiting = threads[0].submit(second.acquire)
     eventually(lambda: second._wait_queue.waiters)
     first.release()
     assert waiting.result(20 * SLACK)
     assert not redbolt.Locker(valkey.url, engine=engine_kind).release(NAME, token)
     assert not redbolt.Locker(valkey.url, engine=engine_kind).release(NAME, lease.token)
-    assert hands[0](second.owned)
-    hands[0](second.release)
+    assert threads[0](second.owned)
+    threads[0](second.release)
 
 
 # ---- tasks ----
@@ -383,9 +385,9 @@ async def test_a_task_block_that_outlives_its_lease_does_not_release_the_next_ho
         go.set()
         with pytest.raises(LockLost):
             await first
-        assert is_there(valkey)
+        assert key_exists(valkey)
         assert lock.held
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
 @in_tasks
@@ -404,7 +406,7 @@ async def test_reading_lost_in_a_child_task_raises_lock_not_owned(
 
 
 @in_tasks
-async def test_a_task_that_holds_the_lock_asks_again(
+async def test_second_acquire_by_the_holding_task_returns_false_or_raises(
     engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
     lock, other = (redbolt.asyncio.Lock(valkey.url, NAME, engine=engine_kind) for _ in range(2))
@@ -417,7 +419,7 @@ async def test_a_task_that_holds_the_lock_asks_again(
 
 
 @in_tasks
-async def test_another_task_may_wait_for_what_the_caller_of_acquire_holds(
+async def test_holder_may_run_a_second_acquire_in_another_task(
     engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
     """The lease will belong to the task that calls `acquire`. That task is not blocked, so it can release."""
@@ -432,29 +434,29 @@ async def test_another_task_may_wait_for_what_the_caller_of_acquire_holds(
 
 
 @in_tasks
-async def test_another_task_may_wait_for_what_a_late_holder_calls(
+async def test_calls_wrapped_in_a_task_apply_to_the_callers_lost_lease(
     engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
-    """With ``thread_local=False`` the calls are still about the lease that the caller has lost."""
+    """This holds even with ``thread_local=False``, while another task has the current lease."""
     lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     await lock.acquire()
     raw(valkey, "DEL", NAME)
-    assert await asyncio.create_task(lock_for(lock))
+    assert await asyncio.create_task(acquire_in_task(lock))
     assert await asyncio.create_task(lock.owned()) is False
     for call in (lock.extend(5), lock.reacquire(), lock.release()):
         with pytest.raises(LockLost):
             await asyncio.create_task(call)
-    assert is_there(valkey)
+    assert key_exists(valkey)
     await asyncio.create_task(lock.release())  # any task may release the current lease
-    assert not is_there(valkey)
+    assert not key_exists(valkey)
 
 
-async def lock_for(lock: redbolt.asyncio.Lock) -> bool:
+async def acquire_in_task(lock: redbolt.asyncio.Lock) -> bool:
     """Acquire the lock for the running task."""
     return await lock.acquire()
 
 
-def test_the_cost_of_a_block_does_not_grow_with_those_around_it(engine_kind, valkey, clock):
+def test_cost_per_block_does_not_grow_with_nesting_depth(engine_kind, valkey, clock):
     url = valkey.url
 
     def calls_for(count: int) -> int:

@@ -17,32 +17,32 @@ from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 
 NAME = "name"
-OTHER = b"somebody else's token"
-SILENT = [name for name in FAULTS if name not in HARMLESS]
+FOREIGN_TOKEN = b"somebody else's token"
+NO_VOTE_FAULTS = [name for name in FAULTS if name not in HARMLESS]
 """Faults under which a node cannot vote."""
 
 
 @pytest.fixture
-def field(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
+def faulty_nodes(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
     """Five nodes, of which two fail."""
-    with Field(valkeys, 5, 2, fault, engine_kind) as made:
-        made.warm_up()
-        yield made
+    with Field(valkeys, 5, 2, fault, engine_kind) as setup:
+        setup.warm_up()
+        yield setup
 
 
-class Foreign:
+class OtherClientsKey:
     """The key of another client on some servers; `check` verifies that it has not changed."""
 
     def __init__(self, servers: Sequence[LocalNode], name: str = NAME, ttl_ms: int = 20_000) -> None:
         self.servers, self.name = servers, name
         self._started = time.monotonic()
         for server in servers:
-            raw(server, "SET", name, OTHER, "PX", ttl_ms)
+            raw(server, "SET", name, FOREIGN_TOKEN, "PX", ttl_ms)
         self._written = time.monotonic()
         self._ttl_ms = ttl_ms
 
     def check(self) -> None:
-        assert values(self.servers, self.name) == [OTHER] * len(self.servers)
+        assert values(self.servers, self.name) == [FOREIGN_TOKEN] * len(self.servers)
         for server in self.servers:
             youngest = (time.monotonic() - self._written) * 1000
             age = self._ttl_ms - raw(server, "PTTL", self.name)
@@ -51,11 +51,11 @@ class Foreign:
 
 
 @pytest.mark.timing
-def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> None:
+def test_acquire_returns_false_if_a_quorum_holds_another_token(faulty_nodes: Field) -> None:
     """This holds for any number of other nodes that fail."""
-    foreign = Foreign(field.good)
-    lock = field.lock(NAME)
-    field.strike()
+    foreign = OtherClientsKey(faulty_nodes.good)
+    lock = faulty_nodes.lock(NAME)
+    faulty_nodes.strike()
     for _ in range(3):
         with within(T + E):
             assert lock.acquire() is False
@@ -64,17 +64,17 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(field: Field) -> 
     with pytest.raises(LockTimeout, match="held by somebody else"), lock:
         raise AssertionError("the block ran")
     foreign.check()
-    field.heal()
-    eventually(absent([one.server for one in field.bad if one.server], NAME), 1)
+    faulty_nodes.heal()
+    eventually(absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
     foreign.check()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["cut"], indirect=True)
-def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(field: Field) -> None:
-    foreign = Foreign(field.good[:2])
-    lock = field.lock(NAME)
-    field.strike()
+def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(faulty_nodes: Field) -> None:
+    foreign = OtherClientsKey(faulty_nodes.good[:2])
+    lock = faulty_nodes.lock(NAME)
+    faulty_nodes.strike()
     assert lock.acquire()
     assert lock.owned()
     lock.release()
@@ -82,56 +82,60 @@ def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(field:
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", [fault for fault in SILENT if fault != "cut"], indirect=True)
-def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(field: Field) -> None:
+@pytest.mark.parametrize("fault", [fault for fault in NO_VOTE_FAULTS if fault != "cut"], indirect=True)
+def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(faulty_nodes: Field) -> None:
     """Two of five nodes refuse and two do not answer, so it is unknown whether the lock is taken."""
-    foreign = Foreign(field.good[:2])
-    free = field.good[2:]
-    lock = field.lock(NAME)
-    field.strike()
+    foreign = OtherClientsKey(faulty_nodes.good[:2])
+    free = faulty_nodes.good[2:]
+    lock = faulty_nodes.lock(NAME)
+    faulty_nodes.strike()
     with within(T + E), pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
-    told = r"2 of 5 servers are unavailable, the lock is taken on [12], and a quorum needs 3"
+    expected_message = r"2 of 5 servers are unavailable, the lock is taken on [12], and a quorum needs 3"
     with check_of_time():
-        assert re.search(told, str(caught.value))
-        assert set(caught.value.causes) == field.addresses()
+        assert re.search(expected_message, str(caught.value))
+        assert set(caught.value.causes) == faulty_nodes.addresses()
     eventually(absent(free, NAME), T + E)
     foreign.check()
-    field.heal()
-    eventually(absent([one.server for one in field.bad if one.server], NAME), 1)
+    faulty_nodes.heal()
+    eventually(absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
     foreign.check()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", HARMLESS, indirect=True)
-def test_acquire_succeeds_if_only_a_minority_holds_another_token(field: Field) -> None:
-    foreign = Foreign(field.good[:2])
-    lock = field.lock(NAME)
-    field.strike()
+def test_acquire_succeeds_if_only_a_minority_holds_another_token(faulty_nodes: Field) -> None:
+    foreign = OtherClientsKey(faulty_nodes.good[:2])
+    lock = faulty_nodes.lock(NAME)
+    faulty_nodes.strike()
     with within(T + E):
         assert lock.acquire()
     lock.release()
-    eventually(absent([*field.good[2:], *(one.server for one in field.bad if one.server)], NAME), 1)
+    eventually(
+        absent([*faulty_nodes.good[2:], *(one.server for one in faulty_nodes.bad if one.server)], NAME), 1
+    )
     foreign.check()
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("of", [1, 5])
+@pytest.mark.parametrize("node_count", [1, 5])
 @pytest.mark.parametrize(
     "fault", ["paused", "cut", "lost", "sliced", "refused", "partitioned"], indirect=True
 )
 def test_release_and_extend_do_not_change_the_next_holders_key(
-    engine_kind: str, fault: str, valkeys: LocalNodes, of: int
+    engine_kind: str, fault: str, valkeys: LocalNodes, node_count: int
 ) -> None:
     """The key has expired, and another client has set it: neither extend nor release changes it."""
-    with Field(valkeys, of, 1 if of > 1 else 0, fault, engine_kind) as field:
-        field.warm_up()
-        lock, late = field.lock(NAME), field.lock("late")
+    with Field(valkeys, node_count, 1 if node_count > 1 else 0, fault, engine_kind) as faulty_nodes:
+        faulty_nodes.warm_up()
+        lock, late = faulty_nodes.lock(NAME), faulty_nodes.lock("late")
         assert lock.acquire()
         assert late.acquire()
-        eventually(lambda: None not in values(field.servers(), NAME) + values(field.servers(), "late"))
-        foreign = [Foreign(field.servers(), name) for name in (NAME, "late")]
-        field.strike()
+        eventually(
+            lambda: None not in values(faulty_nodes.servers(), NAME) + values(faulty_nodes.servers(), "late")
+        )
+        foreign = [OtherClientsKey(faulty_nodes.servers(), name) for name in (NAME, "late")]
+        faulty_nodes.strike()
         with within(T + E), pytest.raises(LockLost):
             lock.release()
         with within(T + E), pytest.raises(LockLost):
@@ -139,7 +143,7 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
         assert not late.held
         with within(T + E), pytest.raises(LockLost):
             late.release()
-        field.heal()
+        faulty_nodes.heal()
         for one in foreign:
             one.check()
 
@@ -149,48 +153,53 @@ def test_nodes_that_never_had_token_count_toward_release_quorum(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
     """The token is absent on a quorum: two nodes were unreachable when it was set, and two deleted it."""
-    with Field(valkeys, 5, 2, "refused", engine_kind) as field:
-        lock = field.lock(NAME)
-        field.strike()
+    with Field(valkeys, 5, 2, "refused", engine_kind) as faulty_nodes:
+        lock = faulty_nodes.lock(NAME)
+        faulty_nodes.strike()
         assert lock.acquire()
-        field.heal()
-        field.good[0].kill()
+        faulty_nodes.heal()
+        faulty_nodes.good[0].kill()
         with within(T + E):
             lock.release()
-        eventually(absent([*field.good[1:], *(one.server for one in field.bad if one.server)], NAME), T + E)
+        eventually(
+            absent([*faulty_nodes.good[1:], *(one.server for one in faulty_nodes.bad if one.server)], NAME),
+            T + E,
+        )
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize(("of", "dead"), [(4, 2), (5, 3), (3, 2), (2, 1)])
+@pytest.mark.parametrize(("node_count", "dead"), [(4, 2), (5, 3), (3, 2), (2, 1)])
 def test_acquire_raises_if_at_least_half_of_nodes_are_down(
-    engine_kind: str, valkeys: LocalNodes, of: int, dead: int
+    engine_kind: str, valkeys: LocalNodes, node_count: int, dead: int
 ) -> None:
-    with Field(valkeys, of, dead, "refused", engine_kind) as field:
-        lock = field.lock(NAME)
-        field.warm_up()
-        field.strike()
+    with Field(valkeys, node_count, dead, "refused", engine_kind) as faulty_nodes:
+        lock = faulty_nodes.lock(NAME)
+        faulty_nodes.warm_up()
+        faulty_nodes.strike()
         with within(T + E), pytest.raises(NodesUnavailable):
             lock.acquire()
         assert not lock.held
-        eventually(absent(field.good, NAME), T + E)
+        eventually(absent(faulty_nodes.good, NAME), T + E)
 
 
 def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nodes are paused and resumed one after another. Each holder checks that there is no other one."""
-    with Field(valkeys, 5, 0, "paused", engine_kind) as field:
+    with Field(valkeys, 5, 0, "paused", engine_kind) as faulty_nodes:
         inside: list[int] = []
-        broken: list[str] = []
+        violations: list[str] = []
         done: list[int] = []
-        stop, ends = threading.Event(), time.monotonic() + 20 * SLACK
+        stop, deadline = threading.Event(), time.monotonic() + 20 * SLACK
 
         def work(number: int) -> None:
-            lock = field.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.002, node_timeout=PATIENT)
+            lock = faulty_nodes.lock(
+                NAME, blocking=True, blocking_timeout=5, sleep=0.002, node_timeout=PATIENT
+            )
             while not stop.is_set():
                 if not lock.acquire():
                     continue
                 inside.append(number)
                 if inside != [number]:
-                    broken.append(f"{inside} at once")
+                    violations.append(f"{inside} at once")
                 time.sleep(0.001)
                 inside.remove(number)
                 lock.release()
@@ -198,7 +207,7 @@ def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, v
 
         workers = [InBackground(lambda number=number: work(number)) for number in range(3)]  # type: ignore[misc]
         count = 0
-        while (count < 20 or len(done) <= 20 or len(set(done)) < 3) and time.monotonic() < ends:
+        while (count < 20 or len(done) <= 20 or len(set(done)) < 3) and time.monotonic() < deadline:
             server = valkeys[count % 5]
             server.pause()
             time.sleep(0.03)
@@ -207,7 +216,7 @@ def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, v
         stop.set()
         for worker in workers:
             worker.result()
-        assert not broken
+        assert not violations
         assert len(done) > 20
         assert len(set(done)) == 3
         eventually(absent(list(valkeys), NAME), 3)

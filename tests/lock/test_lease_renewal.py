@@ -30,7 +30,7 @@ from redbolt._redis.commands import (
     RELEASE,
 )
 from redbolt.lease import Lease
-from tests.lock.test_interrupts import Interrupt, some
+from tests.lock.test_interrupts import Interrupt, interrupt_points
 from tests.support.actors import each_way, each_way_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import E
@@ -66,7 +66,7 @@ from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, s
 
 
 @each_way_and_loop
-def test_without_a_timeout_it_is_renewed_after_a_third(deployment: Deployment, clock) -> None:
+def test_default_lease_is_renewed_after_a_third_of_its_length(deployment: Deployment, clock) -> None:
     with deployment.lock(timeout=None, node_timeout=LIMIT) as lock:  # type: ignore[arg-type]
         assert lease_of(lock).length_ms == 30_000
         for number in range(1, 5):
@@ -90,9 +90,9 @@ def test_without_a_timeout_it_is_renewed_after_a_third(deployment: Deployment, c
     [(None, None, True), (None, True, True), (None, False, False)]
     + [(30, None, False), (30, True, True), (30, False, False)],
 )
-def test_the_rule(
+def test_lease_is_renewed_only_without_timeout_unless_renew_is_set(
     deployment: Deployment,
-    witness: Callable[[], Witness],
+    control_lock: Callable[[], Witness],
     clock,
     timeout: float,
     renew: bool,
@@ -101,7 +101,7 @@ def test_the_rule(
     """A lock with a timeout has a fixed lease, unless `renew` says otherwise."""
     with deployment.lock(timeout=timeout, renew=renew, node_timeout=LIMIT) as lock:
         age(deployment)
-        second = witness()
+        second = control_lock()
         clock(10.6)
         second.sees_a_renewal()
         if is_renewed:
@@ -114,13 +114,13 @@ def test_the_rule(
             assert lock.left() < 20
 
 
-def test_each_renewal_counts_from_its_own_start(deployment: Deployment, clock) -> None:
+def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deployment, clock) -> None:
     """A lease that adds up its extensions drifts after one delay (rueidis 923)."""
     with renewed(deployment, 15) as lock:
-        for number, pause in enumerate([5.1, 9, 5.1, 5.1, 7, 5.1], 1):
+        for number, delay in enumerate([5.1, 9, 5.1, 5.1, 7, 5.1], 1):
             age(deployment, ttl_ms=5000)
-            before = now_ns() + int(pause * 1e9)
-            clock(pause)
+            before = now_ns() + int(delay * 1e9)
+            clock(delay)
             once_more(lock, number)
             eventually(lambda: is_young(deployment, lease=15))
             assert before <= lease_of(lock).started_ns <= now_ns()
@@ -128,7 +128,7 @@ def test_each_renewal_counts_from_its_own_start(deployment: Deployment, clock) -
             assert 13.5 < lock.left() < 15
 
 
-def test_a_renewal_is_no_release(deployment: Deployment, clock) -> None:
+def test_renewal_sends_only_the_extend_command(deployment: Deployment, clock) -> None:
     """A renewal must not run the release script (sherlock 66)."""
     with renewed(deployment) as lock:
         token = lease_of(lock).token
@@ -136,12 +136,14 @@ def test_a_renewal_is_no_release(deployment: Deployment, clock) -> None:
         with Monitor(deployment.servers[0]) as monitor:
             clock(10.1)
             once_more(lock, 1)
-            programs = {program_of(argv) for argv in writes(monitor.seen()) if token.decode() in argv}
-        assert programs == {(REENTRANT_RENEW if deployment.lock_type == "ReentrantLock" else EXTEND).name}
+            command_names = {command_name(argv) for argv in writes(monitor.seen()) if token.decode() in argv}
+        assert command_names == {
+            (REENTRANT_RENEW if deployment.lock_type == "ReentrantLock" else EXTEND).name
+        }
         assert tokens_on(deployment.servers) == [token] * len(deployment.servers)
 
 
-def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) -> None:
+def test_lease_with_a_custom_token_is_renewed(deployment: Deployment, clock) -> None:
     lock = renewed(deployment)
     mine = f"{OWNER}mine"
     assert lock.acquire(token=mine)
@@ -154,7 +156,7 @@ def test_a_token_of_the_callers_own_is_renewed(deployment: Deployment, clock) ->
     nothing_left(deployment.servers)
 
 
-def test_a_lock_held_three_times_is_renewed_as_such(reentrant_deployment: Deployment, clock) -> None:
+def test_renewal_keeps_the_hold_count_of_a_reentrant_lock(reentrant_deployment: Deployment, clock) -> None:
     """A renewal keeps the hold count, and each change of the count starts a full lease."""
     lock, other = renewed(reentrant_deployment), renewed(reentrant_deployment)
     lock.acquire()
@@ -176,13 +178,13 @@ def test_a_lock_held_three_times_is_renewed_as_such(reentrant_deployment: Deploy
 
 
 @pytest.mark.slow
-def test_counting_while_renewals_run(reentrant_deployment: Deployment) -> None:
+def test_server_hold_count_stays_correct_during_concurrent_renewals(reentrant_deployment: Deployment) -> None:
     """The lease is so short that a renewal is nearly always under way. The server's count is always right."""
-    wrong: list[Any] = []
+    errors: list[Any] = []
     steps = renewals = 0
-    ends = time.monotonic() + 30 * SLACK
+    deadline = time.monotonic() + 30 * SLACK
     while steps < 150 or renewals < 30:
-        assert time.monotonic() < ends
+        assert time.monotonic() < deadline
         lock = renewed(reentrant_deployment, 0.1)
         lock.acquire()
         lease = lease_of(lock)
@@ -193,17 +195,17 @@ def test_counting_while_renewals_run(reentrant_deployment: Deployment) -> None:
                 ) else lock.release()
                 steps += 1
                 time.sleep(random.uniform(0, 0.05))
-                told = raw(reentrant_deployment.servers[0], "HGETALL", NAME)
+                server_counts = raw(reentrant_deployment.servers[0], "HGETALL", NAME)
                 if not lease.held:
                     break  # the machine stalled for longer than a lease
-                if told != {lease.token: b"%d" % lease.count}:
-                    wrong.append((told, lease.count))
+                if server_counts != {lease.token: b"%d" % lease.count}:
+                    errors.append((server_counts, lease.count))
             renewals += count(lease)
             while lock.lease is not None:
                 lock.release()
         except LockLost:
             assert lock.lease is None
-    assert not wrong
+    assert not errors
     nothing_left(reentrant_deployment.servers)
 
 
@@ -211,7 +213,7 @@ def test_counting_while_renewals_run(reentrant_deployment: Deployment) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "error", "says"),
+    ("options", "error", "message"),
     [
         ({"timeout": 10, "max_hold": 20}, ValueError, "max_hold is for leases that are renewed"),
         ({"renew": False, "max_hold": 60}, ValueError, "max_hold is for leases that are renewed"),
@@ -229,12 +231,12 @@ def test_counting_while_renewals_run(reentrant_deployment: Deployment) -> None:
     ],
 )
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_what_cannot_work_is_refused_and_nothing_is_sent(
-    engine_kind: str, lock_type: str, options: dict[str, Any], error: type[Exception], says: str
+def test_invalid_renewal_options_are_rejected_before_anything_is_sent(
+    engine_kind: str, lock_type: str, options: dict[str, Any], error: type[Exception], message: str
 ) -> None:
     with ScriptedNode() as node:
         make: Any = getattr(redbolt, lock_type)
-        with pytest.raises(error, match=says):
+        with pytest.raises(error, match=message):
             make([node.url] if lock_type == "RedLock" else node.url, NAME, engine=engine_kind, **options)
         assert node.received() == []
 
@@ -243,10 +245,10 @@ def test_what_cannot_work_is_refused_and_nothing_is_sent(
 
 
 @each_way
-def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) -> None:
-    told: list[tuple[Lease, str, int]] = []
+def test_renewal_stops_and_reports_a_loss_at_max_hold(deployment: Deployment, clock) -> None:
+    losses: list[tuple[Lease, str, int]] = []
     lock = renewed(
-        deployment, 12, max_hold=24, on_lost=lambda lease, reason: told.append((lease, reason, now_ns()))
+        deployment, 12, max_hold=24, on_lost=lambda lease, reason: losses.append((lease, reason, now_ns()))
     )
     lock.acquire()
     acquired_ns = now_ns()
@@ -264,13 +266,13 @@ def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) 
     with Monitor(deployment.servers[0]) as monitor:
         clock(8.2 - min(1.0, LIMIT - 1))
         assert lock.lost.wait(5 * SLACK)
-        eventually(lambda: told, what="it is told")
+        eventually(lambda: losses, what="it is told")
         assert settled(lambda: len(writes(monitor.seen()))) == 0
     assert count(lease) == 3
     assert until <= acquired_ns + 24e9
-    assert [one[:2] for one in told] == [(lease, "it was held for as long as max_hold permits")]
-    assert told[0][2] < until
-    assert lock.lost.reason == told[0][1]
+    assert [one[:2] for one in losses] == [(lease, "it was held for as long as max_hold permits")]
+    assert losses[0][2] < until
+    assert lock.lost.reason == losses[0][1]
     assert not lock.held
     assert lock.left() == 0
     with pytest.raises(LockLost, match="held for as long as max_hold permits"):
@@ -279,7 +281,7 @@ def test_it_is_not_held_for_longer_than_max_hold(deployment: Deployment, clock) 
 
 
 @pytest.mark.timing
-def test_a_stuck_holder_makes_room_in_time(deployment: Deployment) -> None:
+def test_stuck_holders_key_expires_at_max_hold(deployment: Deployment) -> None:
     """The key is gone from the servers when `max_hold` is over, although the holder does not release it."""
     stuck = renewed(deployment, 0.4, max_hold=1.0)
     started = time.monotonic()
@@ -293,21 +295,21 @@ def test_a_stuck_holder_makes_room_in_time(deployment: Deployment) -> None:
         assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
 
 
-def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock) -> None:
-    line, stay = Waiters(lambda: renewed(deployment, 12, max_hold=24)), Stay()
+def test_max_hold_restarts_for_the_next_holder(deployment: Deployment, clock) -> None:
+    waiters, section = Waiters(lambda: renewed(deployment, 12, max_hold=24)), Stay()
     holder = Holder(renewed(deployment, 12, max_hold=24))
-    line.join(0, inside=stay)
+    waiters.join(0, inside=section)
     for number in (1, 2, 3):
         clock(5)
         once_more(holder.lease, number)
     holder.let_go().result()
-    lease = stay.inside()
+    lease = section.inside()
     for _ in range(2):  # at 20 and 25 s; the first holder's max_hold would end at 24 s
         clock(5)
         eventually(lambda: lease.left() > 8 and not lease.renewal.busy, what="it is renewed in full")
     assert lease.held
-    stay.leave()
-    line.end()
+    section.leave()
+    waiters.end()
     nothing_left(deployment.servers)
 
 
@@ -315,17 +317,17 @@ def test_max_hold_begins_anew_for_the_next_holder(deployment: Deployment, clock)
 
 
 @each_way
-def test_a_renewal_changes_hands(deployment: Deployment, clock) -> None:
+def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment: Deployment, clock) -> None:
     """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
-    told: list[str] = []
-    line, stay = Waiters(lambda: renewed(deployment, on_lost=lambda *_: told.append("heir"))), Stay()
+    losses: list[str] = []
+    waiters, section = Waiters(lambda: renewed(deployment, on_lost=lambda *_: losses.append("heir"))), Stay()
     holder = Holder(renewed(deployment))
-    line.join(0, inside=stay)
+    waiters.join(0, inside=section)
     eventually(lambda: tokens_on(deployment.servers) == [holder.token] * len(deployment.servers))
-    line.listens()
+    waiters.listens()
     old = holder.lease
     holder.let_go().result()
-    lease = stay.inside()
+    lease = section.inside()
     eventually(lambda: set(tokens_on(deployment.servers)) == {lease.value})
     assert (old.held, old.ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
@@ -336,85 +338,87 @@ def test_a_renewal_changes_hands(deployment: Deployment, clock) -> None:
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
-    eventually(lambda: told, what="the heir's lock is told")
+    eventually(lambda: losses, what="the heir's lock is told")
     assert lease.lost.is_set()
     assert not old.lost.is_set()
-    stay.leave()
+    section.leave()
     with pytest.raises(LockLost):
-        line.end()
-    assert told == ["heir"]
-    assert line.size == 0
+        waiters.end()
+    assert losses == ["heir"]
+    assert waiters.size == 0
 
 
 def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(deployment: Deployment, clock) -> None:
-    told: list[str] = []
-    line, stay = Waiters(lambda: renewed(deployment)), Stay()
-    holder = Holder(renewed(deployment, on_lost=lambda *_: told.append("the one before")))
-    line.join(0, inside=stay)
+    losses: list[str] = []
+    waiters, section = Waiters(lambda: renewed(deployment)), Stay()
+    holder = Holder(renewed(deployment, on_lost=lambda *_: losses.append("the one before")))
+    waiters.join(0, inside=section)
     holder.let_go().result()
-    lease = stay.inside()
+    lease = section.inside()
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
     assert lease.lost.wait(5 * SLACK)
-    stay.leave()
+    section.leave()
     with pytest.raises(LockLost):
-        line.end()
-    assert settled(lambda: len(told)) == 0
+        waiters.end()
+    assert settled(lambda: len(losses)) == 0
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("holder_is", ["renewed", "fixed", "shorter"])
-def test_the_renewal_is_that_of_the_new_holder(deployment: Deployment, clock, holder_is: str) -> None:
+@pytest.mark.parametrize("holder_kind", ["renewed", "fixed", "shorter"])
+def test_lease_uses_the_new_holders_renewal_options_after_a_hand_off(
+    deployment: Deployment, clock, holder_kind: str
+) -> None:
     """If the two locks ask for different leases, a compare-and-set replaces the token."""
     makers: dict[str, Callable[[], AnyLock]] = {
         "renewed": lambda: renewed(deployment),
         "fixed": lambda: deployment.lock(timeout=20, node_timeout=LIMIT),
         "shorter": lambda: renewed(deployment, 15),
     }
-    heir_is = "fixed" if holder_is == "renewed" else "renewed"
-    line, stay = Waiters(makers[heir_is]), Stay()
-    holder = Holder(makers[holder_is]())
-    line.join(0, inside=stay)
+    waiter_kind = "fixed" if holder_kind == "renewed" else "renewed"
+    waiters, section = Waiters(makers[waiter_kind]), Stay()
+    holder = Holder(makers[holder_kind]())
+    waiters.join(0, inside=section)
     holder.let_go().result()
-    lease = stay.inside()
+    lease = section.inside()
     assert lease.token != holder.token
     with check_of_time():
-        assert lease.left() > (19 if heir_is == "fixed" else 29) - E
+        assert lease.left() > (19 if waiter_kind == "fixed" else 29) - E
     eventually(lambda: tokens_on(deployment.servers) == [lease.token] * len(deployment.servers))
     second = Witness(deployment)
     age(deployment)
     clock(10.6)
     second.sees_a_renewal()
-    if heir_is == "renewed":
+    if waiter_kind == "renewed":
         once_more(lease, 1)
         eventually(lambda: is_young(deployment))
     else:
         assert lease.renewal is None
         assert max(lives(deployment)) <= 12_000
     assert holder.lease.ended
-    stay.leave()
-    line.end()
+    section.leave()
+    waiters.end()
     second.close()
     nothing_left(deployment.servers)
 
 
-def test_an_extended_lease_is_exchanged_for_one_of_usual_length(deployment: Deployment) -> None:
-    """Otherwise the next holder would block others for as long if it died, whatever its ``max_hold`` is."""
-    line, stay = Waiters(lambda: renewed(deployment, max_hold=30)), Stay()
+def test_hand_off_resets_an_extended_lease_to_the_normal_length(deployment: Deployment) -> None:
+    """Otherwise a dead next holder would block others for the extended time, despite its ``max_hold``."""
+    waiters, section = Waiters(lambda: renewed(deployment, max_hold=30)), Stay()
     lock = renewed(deployment)
     lock.acquire()
     lock.extend(1000)
-    line.join(0, inside=stay)
+    waiters.join(0, inside=section)
     lock.release()
-    assert stay.inside().left() < 30
+    assert section.inside().left() < 30
     assert sorted(lives(deployment))[len(deployment.servers) // 2] <= 30_000
-    stay.leave()
-    line.end()
+    section.leave()
+    waiters.end()
     nothing_left(deployment.servers)
 
 
-def test_a_lease_that_others_have_replaced_is_not_handed_off(deployment: Deployment) -> None:
+def test_stale_lease_is_not_handed_off_while_another_thread_holds_the_lock(deployment: Deployment) -> None:
     """Somebody frees the lock, and another thread acquires it. The first holder does not know that yet when
     it releases the lock: the next waiter must not hold it beside the second holder.
     """
@@ -422,66 +426,66 @@ def test_a_lease_that_others_have_replaced_is_not_handed_off(deployment: Deploym
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     second = Holder(renewed(deployment))
-    line, stay = Waiters(lambda: renewed(deployment)), Stay()
-    line.join(0, inside=stay)
+    waiters, section = Waiters(lambda: renewed(deployment)), Stay()
+    waiters.join(0, inside=section)
     with pytest.raises(LockLost):
         first.let_go().result()
-    assert line.served == []
+    assert waiters.served == []
     assert second.lock.locked()
     second.let_go().result()
-    stay.inside()
-    stay.leave()
-    assert line.end() == [True]
+    section.inside()
+    section.leave()
+    assert waiters.end() == [True]
     nothing_left(deployment.servers)
 
 
-def test_a_waiter_gets_a_lock_that_others_have_freed(deployment: Deployment) -> None:
-    """It does not wait for the holder, who is in the same process and does not know that yet."""
-    holder, line = Holder(renewed(deployment)), Waiters(lambda: renewed(deployment))
-    thread = line.join(0)
-    line.listens()
+def test_waiter_acquires_a_lock_whose_key_was_deleted_externally(deployment: Deployment) -> None:
+    """The waiter does not wait for the holder in its own process, which has not noticed the loss yet."""
+    holder, waiters = Holder(renewed(deployment)), Waiters(lambda: renewed(deployment))
+    thread = waiters.join(0)
+    waiters.listens()
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     eventually(lambda: not thread.is_alive(), 5)
     with pytest.raises(LockLost):
         holder.let_go().result()
-    assert line.end() == [True]
+    assert waiters.end() == [True]
     nothing_left(deployment.servers)
 
 
 # ---- a release while a renewal is under way ----
 
-_BY_SCRIPT = {text: command for command in COMMANDS for text in _scripts(command)}
-_ENDS = (
+_COMMAND_BY_SCRIPT = {text: command for command in COMMANDS for text in _scripts(command)}
+_RELEASE_COMMANDS = (
     RELEASE.name,
     REENTRANT_RELEASE.name,
     REENTRANT_UNDO.name,
     "undo hand off",
     "reentrant undo hand off",
 )
-_GIVES = (HAND_OFF.name, REENTRANT_HAND_OFF.name)
+_HAND_OFF_COMMANDS = (HAND_OFF.name, REENTRANT_HAND_OFF.name)
 
 
-def program_of(argv: tuple[str, ...]) -> str:
+def command_name(argv: tuple[str, ...]) -> str:
     """The name of the `Command` that a `Monitor` has seen."""
     if argv[0] == "SET":
         return ACQUIRE.name if "NX" in argv else EXTEND.name if argv[2] == argv[4] else HAND_OFF.name
     if argv[0] in ("EVAL", "EVALSHA"):
-        return _BY_SCRIPT[argv[1]].name
+        return _COMMAND_BY_SCRIPT[argv[1]].name
     return RELEASE.name if argv[0] in ("DELIFEQ", "DELEX") else argv[0]
 
 
-def ends_of(argv: tuple[str, ...]) -> tuple[set[str], set[str]]:
+def written_and_retired_tokens(argv: tuple[str, ...]) -> tuple[set[str], set[str]]:
     """The tokens that a command writes, and the tokens that no later command may write."""
-    name = program_of(argv)
+    name = command_name(argv)
     if argv[0] == "SET":
-        return {argv[2]}, {argv[4]} if name in _GIVES else set()
+        return {argv[2]}, {argv[4]} if name in _HAND_OFF_COMMANDS else set()
     if argv[0] in ("EVAL", "EVALSHA"):
-        words = list(argv[3 + int(argv[2]) :])
-        if name in _ENDS:
-            return set(), set(words[:2] if "undo hand off" in name else words[:1])
-        return {words[0]}, {words[1]} if name in _GIVES else set()
-    return set(), {argv[2]} if name in _ENDS else set()
+        arguments = list(argv[3 + int(argv[2]) :])
+        if name in _RELEASE_COMMANDS:
+            return set(), set(arguments[:2] if "undo hand off" in name else arguments[:1])
+        return {arguments[0]}, {arguments[1]} if name in _HAND_OFF_COMMANDS else set()
+    return set(), {argv[2]} if name in _RELEASE_COMMANDS else set()
 
 
 def late_writes(
@@ -492,15 +496,15 @@ def late_writes(
     A token that is still held may be deleted on one node, after a write that got no reply, and restored
     there. So only deletes since the start of its release count. ``released`` has the time of that start.
     """
-    over: set[str] = set()
+    retired: set[str] = set()
     late = []
     for at, argv in log:
         if argv[0] not in ("SET", "EVAL", "EVALSHA", "DELIFEQ", "DELEX") or not writes([argv]):
             continue
-        written, ended = ends_of(argv)
-        if written & over:
+        written, ended = written_and_retired_tokens(argv)
+        if written & retired:
             late.append(argv)
-        over |= {token for token in ended if at >= released.get(token, 0.0)}
+        retired |= {token for token in ended if at >= released.get(token, 0.0)}
     return late
 
 
@@ -519,7 +523,7 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
     """Renewals run meanwhile, and on five servers also writes that restore deleted tokens."""
     threads, rounds = 9, 38
     stop = threading.Event()
-    wrong: list[BaseException] = []
+    errors: list[BaseException] = []
     done = [0] * threads
     renewals = [0] * threads
     released: dict[str, float] = {}
@@ -541,11 +545,11 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
                 time.sleep(random.uniform(0, length * random.choice((0.3, 0.5, 1.2))))
                 renewals[number] += 0 if lease.renewal is None else lease.renewal.renewed
                 released[lease.token.decode()] = time.time()
-                with suppress(LockLost):  # by `keep_deleting`, or a stall for longer than a lease
+                with suppress(LockLost):  # caused by `keep_deleting` or a stall beyond the lease
                     let_go(lock)
                 done[number] += 1
         except BaseException as error:
-            wrong.append(error)
+            errors.append(error)
 
     with deployment.lock(name="warm-up"):
         pass
@@ -567,17 +571,17 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
     for log in logs:
         assert late_writes(log, released) == []
     assert [
-        error for error in wrong if not isinstance(error, (Late, NodesUnavailable, ReleaseUnconfirmed))
+        error for error in errors if not isinstance(error, (Late, NodesUnavailable, ReleaseUnconfirmed))
     ] == []
 
     with check_of_time():
-        assert not wrong
+        assert not errors
         assert done == [rounds] * threads
         assert sum(renewals) > threads * rounds / 10
         for log in logs:
             seen = writes([argv for _, argv in log])
-            told = {program_of(argv) for argv in seen if argv[0] in ("SET", "EVAL", "EVALSHA")}
-            assert told & {EXTEND.name, REENTRANT_RENEW.name}
+            command_names = {command_name(argv) for argv in seen if argv[0] in ("SET", "EVAL", "EVALSHA")}
+            assert command_names & {EXTEND.name, REENTRANT_RENEW.name}
     nothing_left(deployment.servers)
 
 
@@ -585,13 +589,15 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
 
 
 @pytest.mark.slow
-def test_what_was_interrupted_is_never_renewed(deployment: Deployment, clock) -> None:
-    """Not even if the exception is kept, and with it all objects that its frames refer to."""
+def test_interrupted_acquire_is_never_renewed(deployment: Deployment, clock) -> None:
+    """This holds even if the exception, and so every object in its frames, is still referenced."""
     if deployment.lock_type == "ReentrantLock":
         pytest.skip("ReentrantLock starts renewals with the same code as Lock, which is tested")
     errors: list[KeyboardInterrupt] = []
-    kept: list[AnyLock] = []
-    for number, at in enumerate(some(lambda: renewed(deployment, name="first"), redbolt.Lock.acquire)):  # type: ignore[arg-type,return-value]
+    referenced_locks: list[AnyLock] = []
+    for number, at in enumerate(
+        interrupt_points(lambda: renewed(deployment, name="first"), redbolt.Lock.acquire)
+    ):  # type: ignore[arg-type,return-value]
         lock = renewed(deployment, name=f"name {number}")
         try:
             with Interrupt(at):
@@ -599,22 +605,22 @@ def test_what_was_interrupted_is_never_renewed(deployment: Deployment, clock) ->
         except KeyboardInterrupt as error:
             assert lock.lease is None, at
             errors.append(error)
-            kept.append(lock)
+            referenced_locks.append(lock)
         else:
             lock.release()
     assert len(errors) > 1
     nothing_left(deployment.servers)
-    only_the_witness_is_renewed(deployment, clock)
+    assert_only_control_lock_is_renewed(deployment, clock)
 
 
-def only_the_witness_is_renewed(deployment: Deployment, clock: Callable[[float], None]) -> None:
-    witness = Witness(deployment)
+def assert_only_control_lock_is_renewed(deployment: Deployment, clock: Callable[[float], None]) -> None:
+    control_lock = Witness(deployment)
     with Monitor(deployment.servers[0]) as monitor:
         clock(10.6)
-        witness.sees_a_renewal()
+        control_lock.sees_a_renewal()
         keys = {argv[1] for argv in writes(monitor.seen()) if argv[0] == "SET"}
     assert keys == {"witness"}
-    witness.close()
+    control_lock.close()
 
 
 # ---- holders that are gone ----
@@ -623,10 +629,10 @@ def only_the_witness_is_renewed(deployment: Deployment, clock: Callable[[float],
 @each_way
 @pytest.mark.parametrize("how", ["dropped", "in a cycle", "another of the name"])
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_forgotten_lock_is_not_renewed(
-    deployment: Deployment, witness: Callable[[], Witness], clock, how: str, thread_local: bool
+def test_garbage_collected_lock_is_not_renewed(
+    deployment: Deployment, control_lock: Callable[[], Witness], clock, how: str, thread_local: bool
 ) -> None:
-    """No thread may renew it for ever (python-redis-lock 33)."""
+    """No thread may renew an unreferenced lock forever (python-redis-lock 33)."""
     if deployment.lock_type == "ReentrantLock":
         pytest.skip("a ReentrantLock's lease belongs to the thread, so it outlives the lock object")
     lock: Any = renewed(deployment, thread_local=thread_local)
@@ -639,7 +645,7 @@ def test_a_forgotten_lock_is_not_renewed(
         gc.collect()
     else:
         del lock
-    second = witness()
+    second = control_lock()
     clock(10.6)
     second.sees_a_renewal()
     assert max(lives(deployment)) <= 12_000
@@ -664,23 +670,28 @@ def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(
 
 
 @each_way
-@pytest.mark.parametrize("kept", [True, False])
+@pytest.mark.parametrize("is_referenced", [True, False])
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_thread_that_has_ended_holds_nothing(
-    deployment: Deployment, actors, witness: Callable[[], Witness], clock, kept: bool, thread_local: bool
+def test_thread_exit_stops_renewal_only_for_a_thread_local_lock(
+    deployment: Deployment,
+    actors,
+    control_lock: Callable[[], Witness],
+    clock,
+    is_referenced: bool,
+    thread_local: bool,
 ) -> None:
-    """Not even if its lease is still referenced. Without `thread_local`, the lock object has the lease."""
+    """A reference to the lease does not matter. Without `thread_local`, the lock object owns the lease."""
     if deployment.lock_type == "ReentrantLock" and not thread_local:
         return
     lock = renewed(deployment, thread_local=thread_local)
 
     def work() -> Lease | None:
         lock.acquire()
-        return lease_of(lock) if kept else None
+        return lease_of(lock) if is_referenced else None
 
     lease = InBackground(work).result()
     age(deployment)
-    second = witness()
+    second = control_lock()
     clock(10.6)
     second.sees_a_renewal()
     if thread_local:
@@ -698,17 +709,17 @@ def test_a_thread_that_has_ended_holds_nothing(
         eventually(lambda: tokens_on(deployment.servers) == [None] * len(deployment.servers), 1)
 
 
-# ---- holders that compute ----
+# ---- CPU-bound holders ----
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_holder_that_computes_is_renewed(deployment: Deployment) -> None:
+def test_lease_of_a_cpu_bound_holder_is_renewed(deployment: Deployment) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
     with check_of_time(LockLost), renewed(deployment, 0.4 * SLACK) as lock:
         lease = lease_of(lock)
-        ends = time.monotonic() + 1.2 * SLACK
-        while time.monotonic() < ends:
+        deadline = time.monotonic() + 1.2 * SLACK
+        while time.monotonic() < deadline:
             sum(range(10_000))
         assert lock.held
         assert count(lease) >= 4

@@ -17,37 +17,39 @@ from tests.support.requests import InBackground
 from tests.support.time_checks import check_of_time
 
 
-def make(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: Any) -> Any:
+def make_lock(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: Any) -> Any:
     return module.ReentrantRedLock(
         [node.url for node in nodes], "name", engine=engine_kind, node_timeout=1, **options
     )
 
 
-def test_it_survives_a_minority_and_is_acquired_again(engine_kind: str, valkeys: LocalNodes) -> None:
-    for node in valkeys:  # the native engine does not repeat an acquire after a late NOSCRIPT
+def test_reentrant_redlock_can_be_reentered_with_a_minority_of_nodes_down(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    for node in valkeys:  # the native engine does not retry an acquire after a late NOSCRIPT
         raw(node, "SCRIPT", "LOAD", REENTRANT_ACQUIRE.variants[-1][1])
-    lock = make(valkeys, engine_kind, timeout=10)
+    lock = make_lock(valkeys, engine_kind, timeout=10)
     with lock:
         assert all(ask_all(valkeys, "EXISTS", "name"))
         valkeys[0].kill()
         valkeys[1].kill()
-        with make(valkeys, engine_kind, timeout=10):
+        with make_lock(valkeys, engine_kind, timeout=10):
             assert lock.hold_count == 2
             assert [list(raw(node, "HGETALL", "name").values()) for node in list(valkeys)[2:]] == [[b"2"]] * 3
         assert lock.owned()
-        other = InBackground(lambda: make(valkeys, engine_kind, timeout=10).acquire(blocking=False))
+        other = InBackground(lambda: make_lock(valkeys, engine_kind, timeout=10).acquire(blocking=False))
         assert other.result() is False
-    waiting = InBackground(lambda: make(valkeys, engine_kind, timeout=10).acquire(blocking_timeout=5))
+    waiting = InBackground(lambda: make_lock(valkeys, engine_kind, timeout=10).acquire(blocking_timeout=5))
     assert waiting.result() is True
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_it_survives_servers_that_forget_it_one_after_the_other(
+def test_reentrant_redlock_survives_key_loss_on_each_node_in_sequence(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
-    """A renewal writes it again where it is missing, and the release deletes that, too."""
-    lock = make(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
+    """A renewal restores the key where it is missing, and the release also deletes the restored keys."""
+    lock = make_lock(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
     with check_of_time(LockLost), lock:
         eventually(lambda: all(ask_all(valkeys, "EXISTS", "name")))
         for node in valkeys:

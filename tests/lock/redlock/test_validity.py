@@ -15,10 +15,10 @@ from tests.support.faults import FAULTS, BadLink, E, Field, T, absent, within
 from tests.support.proxy import FaultProxy
 from tests.support.time_checks import check_of_time
 
-Move = Callable[[float], None]
+AdvanceClock = Callable[[float], None]
 NAME = "name"
 DRIFT = 10 * 0.01 + 0.002
-PLACES = {"lock": (1, 1), "all five": (5, 5)}
+NODE_COUNTS = {"lock": (1, 1), "all five": (5, 5)}
 
 
 @pytest.fixture(params=["paused", "killed", "emptied", "lost", "partitioned", "refused"])
@@ -27,22 +27,24 @@ def fault(request: pytest.FixtureRequest) -> str:
     return name
 
 
-@pytest.fixture(params=PLACES)
-def field(
+@pytest.fixture(params=NODE_COUNTS)
+def faulty_nodes(
     request: pytest.FixtureRequest, engine_kind: str, fault: str, valkeys: LocalNodes
 ) -> Iterator[Field]:
-    of, bad = PLACES[request.param]
-    with Field(valkeys, of, bad, fault, engine_kind) as made:
-        made.warm_up()
-        yield made
+    node_count, faulty_count = NODE_COUNTS[request.param]
+    with Field(valkeys, node_count, faulty_count, fault, engine_kind) as setup:
+        setup.warm_up()
+        yield setup
 
 
 @pytest.mark.timing
-def test_lease_expires_by_local_clock_regardless_of_node_faults(field: Field, clock: Move) -> None:
-    lock = field.lock(NAME, timeout=10)
+def test_lease_expires_by_local_clock_regardless_of_node_faults(
+    faulty_nodes: Field, clock: AdvanceClock
+) -> None:
+    lock = faulty_nodes.lock(NAME, timeout=10)
     assert lock.acquire()
     assert lock.lease is not None
-    field.strike()
+    faulty_nodes.strike()
     started = time.monotonic()
     assert lock.left() <= 10 - DRIFT
     with check_of_time():
@@ -77,18 +79,20 @@ def test_lease_expires_by_local_clock_regardless_of_node_faults(field: Field, cl
 
 
 @pytest.mark.timing
-def test_unconfirmed_extend_can_shorten_but_not_lengthen_validity(field: Field, clock: Move) -> None:
-    """It is unknown whether the nodes applied it, so the earlier end counts."""
-    lock = field.lock(NAME, timeout=10, node_timeout=BRIEF)
+def test_unconfirmed_extend_can_shorten_but_not_lengthen_validity(
+    faulty_nodes: Field, clock: AdvanceClock
+) -> None:
+    """The nodes may or may not have applied the extension, so the earlier expiry counts."""
+    lock = faulty_nodes.lock(NAME, timeout=10, node_timeout=BRIEF)
     assert lock.acquire()
-    field.strike()
+    faulty_nodes.strike()
     before = lock.left()
     try:
         lock.extend(100)
     except LockError:
         assert lock.left() <= before
     else:
-        assert field.decided
+        assert faulty_nodes.decided
     try:
         lock.extend(2, replace_ttl=True)
     except LockError:
@@ -101,37 +105,37 @@ def test_unconfirmed_extend_can_shorten_but_not_lengthen_validity(field: Field, 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["paused", "partitioned", "lost"], indirect=True)
 def test_retry_of_unconfirmed_release_raises_lock_lost_only_after_lease_expires(
-    field: Field, clock: Move
+    faulty_nodes: Field, clock: AdvanceClock
 ) -> None:
     """While the lease is valid, a missing token means that it was released; later, that the lock was lost."""
     for later, error in ((0.0, None), (60.0, LockLost)):
         name = f"name {later}"
-        lock = field.lock(name, timeout=10, node_timeout=BRIEF)
+        lock = faulty_nodes.lock(name, timeout=10, node_timeout=BRIEF)
         eventually(lock.acquire, what="the nodes are well again")
-        field.strike()
+        faulty_nodes.strike()
         with pytest.raises(ReleaseUnconfirmed):
             lock.release()
-        field.heal()
-        eventually(absent(field.servers(), name), 2)
+        faulty_nodes.heal()
+        eventually(absent(faulty_nodes.servers(), name), 2)
         clock(later)
-        found: list[BaseException | None] = []
-        eventually(partial(release_again, lock, found))
-        assert [type(one) for one in found] == [type(None) if error is None else error]
+        errors: list[BaseException | None] = []
+        eventually(partial(release_again, lock, errors))
+        assert [type(one) for one in errors] == [type(None) if error is None else error]
         assert lock.lease is None
 
 
-def release_again(lock, found: list[BaseException | None]) -> bool:
+def release_again(lock, errors: list[BaseException | None]) -> bool:
     try:
         lock.release()
-        found.append(None)
+        errors.append(None)
     except ReleaseUnconfirmed:
         return False
     except LockError as error:
-        found.append(error)
+        errors.append(error)
     return True
 
 
-class Slow(BadLink):
+class SlowLink(BadLink):
     """Every reply is delayed."""
 
     def strike(self) -> None:
@@ -139,19 +143,19 @@ class Slow(BadLink):
 
 
 @pytest.fixture
-def slow(
+def slow_nodes(
     engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> Iterator[Field]:
-    monkeypatch.setitem(FAULTS, "slow", Slow)
-    with Field(valkeys, request.param, request.param, "slow", engine_kind) as made:
-        made.warm_up()
-        made.strike()
-        yield made
+    monkeypatch.setitem(FAULTS, "slow", SlowLink)
+    with Field(valkeys, request.param, request.param, "slow", engine_kind) as setup:
+        setup.warm_up()
+        setup.strike()
+        yield setup
 
 
-@pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_request_duration_is_subtracted_from_validity(slow: Field) -> None:
-    lock = slow.lock(NAME, timeout=10, node_timeout=1.0 * SLACK)
+@pytest.mark.parametrize("slow_nodes", [1, 5], indirect=True)
+def test_request_duration_is_subtracted_from_validity(slow_nodes: Field) -> None:
+    lock = slow_nodes.lock(NAME, timeout=10, node_timeout=1.0 * SLACK)
     started = time.monotonic()
     assert lock.acquire()
     took = time.monotonic() - started
@@ -163,18 +167,18 @@ def test_request_duration_is_subtracted_from_validity(slow: Field) -> None:
     lock.release()
 
 
-@pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_acquire_raises_if_lease_expires_before_reply_arrives(slow: Field) -> None:
-    lock = slow.lock(NAME, timeout=0.05, node_timeout=1.0 * SLACK)
+@pytest.mark.parametrize("slow_nodes", [1, 5], indirect=True)
+def test_acquire_raises_if_lease_expires_before_reply_arrives(slow_nodes: Field) -> None:
+    lock = slow_nodes.lock(NAME, timeout=0.05, node_timeout=1.0 * SLACK)
     with pytest.raises(NodesUnavailable, match="no validity was left"):
         lock.acquire()
     assert not lock.held
-    eventually(absent(slow.servers(), NAME), 1)
+    eventually(absent(slow_nodes.servers(), NAME), 1)
 
 
-@pytest.mark.parametrize("slow", [1, 5], indirect=True)
-def test_extend_confirmed_after_expiry_does_not_revive_lease(slow: Field, clock: Move) -> None:
-    lock = slow.lock(NAME, timeout=10, node_timeout=2.0 * SLACK)
+@pytest.mark.parametrize("slow_nodes", [1, 5], indirect=True)
+def test_extend_confirmed_after_expiry_does_not_revive_lease(slow_nodes: Field, clock: AdvanceClock) -> None:
+    lock = slow_nodes.lock(NAME, timeout=10, node_timeout=2.0 * SLACK)
     assert lock.acquire()
     clock(lock.left() - 0.03)
     with pytest.raises(LockError):
@@ -187,67 +191,69 @@ def test_extend_confirmed_after_expiry_does_not_revive_lease(slow: Field, clock:
 
 @pytest.mark.timing
 @pytest.mark.slow
-@pytest.mark.parametrize("of", [1, 5])
+@pytest.mark.parametrize("node_count", [1, 5])
 def test_timed_out_acquire_is_undone_when_paused_node_resumes(
-    engine_kind: str, valkeys: LocalNodes, of: int
+    engine_kind: str, valkeys: LocalNodes, node_count: int
 ) -> None:
     """The attempt timed out. The node runs it when it resumes, and then the undo that follows it."""
-    with Field(valkeys, of, of // 2 + 1, "paused", engine_kind) as field:
-        lock = field.lock(NAME, timeout=30, node_timeout=0.01 * SLACK)
-        woken = [one.server for one in field.bad if one.server is not None]
+    with Field(valkeys, node_count, node_count // 2 + 1, "paused", engine_kind) as faulty_nodes:
+        lock = faulty_nodes.lock(NAME, timeout=30, node_timeout=0.01 * SLACK)
+        woken = [one.server for one in faulty_nodes.bad if one.server is not None]
         for _ in range(20):
-            eventually(lambda: answers(field), what="all nodes answer again")
+            eventually(lambda: can_reach_all_nodes(faulty_nodes), what="all nodes answer again")
             for server in woken:
                 raw(server, "CONFIG", "RESETSTAT")
-            field.strike()
+            faulty_nodes.strike()
             with pytest.raises(NodesUnavailable):
                 lock.acquire()
-            field.heal()
-            eventually(lambda: all(calls(server) == 1 for server in woken), what="they have run the try")
-            eventually(absent(field.servers(), NAME), 1)
+            faulty_nodes.heal()
+            eventually(
+                lambda: all(set_call_count(server) == 1 for server in woken), what="they have run the try"
+            )
+            eventually(absent(faulty_nodes.servers(), NAME), 1)
 
 
-def answers(field: Field) -> bool:
-    options = {"quorum": field.of} if field.of > 1 else {}
-    lock = field.lock("answers", node_timeout=PATIENT, **options)
+def can_reach_all_nodes(faulty_nodes: Field) -> bool:
+    options = {"quorum": faulty_nodes.of} if faulty_nodes.of > 1 else {}
+    lock = faulty_nodes.lock("answers", node_timeout=PATIENT, **options)
     try:
-        found = lock.acquire()
+        acquired = lock.acquire()
     except NodesUnavailable:
         return False
     lock.release()
-    return found
+    return acquired
 
 
-def calls(server: LocalNode) -> int:
+def set_call_count(server: LocalNode) -> int:
     return raw(server, "INFO", "commandstats").get("cmdstat_set", {}).get("calls", 0)
 
 
 def test_timed_out_acquires_are_undone_after_long_pause_with_reconnects(
-    engine_kind: str, valkey: LocalNode, clock: Move
+    engine_kind: str, valkey: LocalNode, clock: AdvanceClock
 ) -> None:
-    """Meanwhile its connection is replaced by another one, which gets no reply, either."""
-    with Field([valkey], 1, 1, "paused", engine_kind) as field:
+    """During the pause the connection is replaced, and the new connection gets no reply either."""
+    with Field([valkey], 1, 1, "paused", engine_kind) as faulty_nodes:
         for number in range(5):
             name = f"name {number}"
-            eventually(lambda: answers(field))
+            eventually(lambda: can_reach_all_nodes(faulty_nodes))
             raw(valkey, "CONFIG", "RESETSTAT")
-            field.strike()
+            faulty_nodes.strike()
             for _ in range(3):
                 with pytest.raises(NodesUnavailable):
-                    field.lock(name, timeout=60).acquire()
+                    faulty_nodes.lock(name, timeout=60).acquire()
                 clock(1.5)
-            field.heal()
-            eventually(lambda: calls(valkey) >= 1)
+            faulty_nodes.heal()
+            eventually(lambda: set_call_count(valkey) >= 1)
             eventually(absent([valkey], name), 1)
 
 
 def test_expired_holder_cannot_extend_or_release_next_holders_lock(
-    engine_kind: str, valkeys: LocalNodes, clock: Move
+    engine_kind: str, valkeys: LocalNodes, clock: AdvanceClock
 ) -> None:
-    with Field(valkeys, 5, 0, "paused", engine_kind) as field:
+    with Field(valkeys, 5, 0, "paused", engine_kind) as faulty_nodes:
         first, second = (
-            field.lock(NAME, timeout=1, node_timeout=2 * SLACK),
-            field.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=2 * SLACK),
+            faulty_nodes.lock(NAME, timeout=1, node_timeout=2 * SLACK),
+            faulty_nodes.lock(NAME, timeout=10, blocking=True, sleep=0.01, node_timeout=2 * SLACK),
         )
         assert first.acquire()
         token = first.lease.token
@@ -269,7 +275,7 @@ def test_expired_holder_cannot_extend_or_release_next_holders_lock(
 def test_delayed_short_extend_caps_validity_of_later_extends(
     engine_kind: str, valkey: LocalNode, lock_class: type[Lock] | type[ReentrantLock]
 ) -> None:
-    """It is delayed in the network while a longer one is confirmed on another connection."""
+    """The short extension is delayed in the network while a longer one is confirmed on another connection."""
     with FaultProxy(valkey) as proxy:
         lock = lock_class(proxy.url, NAME, 10 * SLACK, node_timeout=BRIEF, engine=engine_kind)
         lock.acquire()
@@ -278,14 +284,14 @@ def test_delayed_short_extend_caps_validity_of_later_extends(
             lock.extend(3 * SLACK, replace_ttl=True)
         proxy.delay(up=0)
 
-        def extended() -> bool:
+        def try_extend() -> bool:
             try:
                 return lock.extend(60, replace_ttl=True)
             except NodesUnavailable:
                 return False
 
         with check_of_time(LockLost):
-            eventually(extended)
+            eventually(try_extend)
         assert raw(valkey, "PTTL", NAME) > 50_000
         assert lock.left() <= 3 * SLACK
         with check_of_time(LockLost):

@@ -42,13 +42,13 @@ from tests.support.steps import Argv, handshake, reset
 from tests.support.time_checks import check_of_time
 from tests.support.waiting import calls, let_go
 
-E = 0.15 * SLACK
+SCHEDULING_DELAY = 0.15 * SLACK
 
-Client = Callable[..., Lock]
+LockFactory = Callable[..., Lock]
 
 
-def client(url: str, engine_kind: str) -> Client:
-    """A client: makes locks that share only its connections."""
+def lock_factory(url: str, engine_kind: str) -> LockFactory:
+    """Return a lock factory for one client. Its locks share only their connections."""
 
     def lock(timeout: float = 10, name: str = "name", **options: Any) -> Lock:
         return Lock(url, name, timeout, engine=engine_kind, **options)
@@ -57,18 +57,18 @@ def client(url: str, engine_kind: str) -> Client:
 
 
 @pytest.fixture
-def a(engine_kind: str, node: LocalNode) -> Client:
-    return client(node.url, engine_kind)
+def client_a(engine_kind: str, node: LocalNode) -> LockFactory:
+    return lock_factory(node.url, engine_kind)
 
 
 @pytest.fixture
-def b(engine_kind: str, node: LocalNode) -> Client:
-    return client(node.unix_url, engine_kind)
+def client_b(engine_kind: str, node: LocalNode) -> LockFactory:
+    return lock_factory(node.unix_url, engine_kind)
 
 
 @pytest.fixture
-def c(engine_kind: str, node: LocalNode) -> Client:
-    return client(f"redis://localhost:{node.port}", engine_kind)
+def client_c(engine_kind: str, node: LocalNode) -> LockFactory:
+    return lock_factory(f"redis://localhost:{node.port}", engine_kind)
 
 
 @pytest.fixture
@@ -78,12 +78,12 @@ def background() -> Iterator[ThreadPoolExecutor]:
 
 
 # redis/redis-py PR 1031
-def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
+def test_delayed_release_does_not_free_the_next_holders_lock(
     engine_kind: str,
     node: LocalNode,
     node_proxy: FaultProxy,
-    b: Client,
-    c: Client,
+    client_b: LockFactory,
+    client_c: LockFactory,
     background: ThreadPoolExecutor,
 ) -> None:
     mine = Lock(node_proxy.url, "name", 10, node_timeout=5, thread_local=False, engine=engine_kind)
@@ -93,28 +93,28 @@ def test_a_release_that_read_the_owner_and_then_deleted_freed_the_next_holder(
     releasing = background.submit(mine.release)
     eventually(lambda: not mine.held, what="the release has begun")
     raw(node, "DEL", "name")  # the lease expires
-    theirs = b()
+    theirs = client_b()
     theirs.acquire()
     assert node_proxy.bytes_up == before
     node_proxy.heal()
     with pytest.raises(LockLost):
         releasing.result(5 * SLACK)
     assert raw(node, "GET", "name") == lease_of(theirs).token
-    assert c().acquire(blocking=False) is False
+    assert client_c().acquire(blocking=False) is False
 
 
 # redis/redis-py 416
-def test_the_first_threads_release_freed_the_second_threads_hold(
-    node: LocalNode, a: Client, c: Client
+def test_expired_thread_cannot_release_another_threads_hold_on_a_shared_lock(
+    node: LocalNode, client_a: LockFactory, client_c: LockFactory
 ) -> None:
-    shared = a()
+    shared = client_a()
     shared.acquire()
     raw(node, "DEL", "name")  # the lease expires
     with ThreadPoolExecutor(1) as second:
         assert second.submit(shared.acquire).result() is True
         with pytest.raises(LockNotOwned):
             shared.release()
-        assert c().acquire(blocking=False) is False
+        assert client_c().acquire(blocking=False) is False
         assert second.submit(lambda: shared.held).result() is True
         second.submit(shared.release).result()
     assert raw(node, "EXISTS", "name") == 0
@@ -122,11 +122,11 @@ def test_the_first_threads_release_freed_the_second_threads_hold(
 
 # sibson/redbeat 127, CERT-Polska/Artemis PR 2670
 @pytest.mark.parametrize("late", [False, True])
-def test_the_lease_was_lengthened_without_asking_whose_it_is(
+def test_extend_does_not_lengthen_another_clients_lease(
     engine_kind: str,
     node: LocalNode,
     node_proxy: FaultProxy,
-    b: Client,
+    client_b: LockFactory,
     clock: Callable[[float], None],
     late: bool,
 ) -> None:
@@ -135,8 +135,8 @@ def test_the_lease_was_lengthened_without_asking_whose_it_is(
     node_proxy.hold()
     raw(node, "DEL", "name")  # the lease expires on the server
     if late:
-        clock(1)  # and in the client
-    b(5).acquire()
+        clock(1)  # the lease also expires in the client
+    client_b(5).acquire()
     node_proxy.heal()
     with pytest.raises(LockLost):
         mine.extend(60)
@@ -148,7 +148,7 @@ def test_the_lease_was_lengthened_without_asking_whose_it_is(
 @pytest.mark.parametrize(
     "settings", [{"decode_responses": True}, {}, {"decode_responses": True, "encoding": "latin-1"}]
 )
-def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
+def test_token_comparison_works_with_decode_responses(
     engine_kind: str, node: LocalNode, settings: dict[str, Any]
 ) -> None:
     with redis.Redis(port=node.port, **settings) as theirs:
@@ -165,7 +165,7 @@ def test_with_decoded_replies_the_token_was_compared_as_text_with_bytes(
 # redis/redis-py 818, 554
 @pytest.mark.timing
 @pytest.mark.slow
-def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b: Client) -> None:
+def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, client_b: LockFactory) -> None:
     program = (
         "import sys, redbolt\n"
         f"lock = redbolt.Lock({node.url!r}, 'name', 0.3, engine={engine_kind!r})\n"
@@ -185,13 +185,13 @@ def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, b
                 worker.wait()
             assert watcher.pttl("name") != -1
     with check_of_time():
-        assert b().acquire(sleep=0.01, blocking_timeout=0.3 + E) is True
+        assert client_b().acquire(sleep=0.01, blocking_timeout=0.3 + SCHEDULING_DELAY) is True
 
 
 # redis/redis-py 370
 @pytest.mark.timing
-def test_whole_seconds_cut_short_leases(node: LocalNode, a: Client) -> None:
-    with check_of_time(LockLost), a(0.7) as lock:
+def test_subsecond_lease_is_not_rounded_to_whole_seconds(node: LocalNode, client_a: LockFactory) -> None:
+    with check_of_time(LockLost), client_a(0.7) as lock:
         acquired_ms = raw(node, "PTTL", "name")
         left = lock.left()
         lock.extend(0.7, replace_ttl=True)
@@ -200,16 +200,16 @@ def test_whole_seconds_cut_short_leases(node: LocalNode, a: Client) -> None:
     assert max(acquired_ms, extended_ms) <= 700
     assert left <= 0.7 - 0.007 - 0.002
     with check_of_time():
-        assert min(acquired_ms, extended_ms) > 690 - 1000 * E
+        assert min(acquired_ms, extended_ms) > 690 - 1000 * SCHEDULING_DELAY
         assert left > 0.6
 
 
 # ionelmc/python-redis-lock 73
-def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client) -> None:
+def test_invalid_timeout_never_creates_a_lock_without_expiry(node: LocalNode, client_a: LockFactory) -> None:
     commands = raw(node, "INFO", "commandstats")
-    for odd in (0, -1, False, True, 0.0, math.nan, math.inf, -math.inf, "0", b"10"):
+    for invalid in (0, -1, False, True, 0.0, math.nan, math.inf, -math.inf, "0", b"10"):
         with pytest.raises((ValueError, TypeError)) as caught:
-            a(odd).acquire()
+            client_a(invalid).acquire()
         assert not isinstance(caught.value, LockError)
     for untouched in ("cmdstat_set", "cmdstat_eval", "cmdstat_expire"):
         assert (untouched in commands) == (untouched in raw(node, "INFO", "commandstats"))
@@ -218,7 +218,7 @@ def test_odd_expiry_values_made_a_lock_without_expiry(node: LocalNode, a: Client
 
 # SPSCommerce/redlock-py PR 3
 @pytest.mark.timing
-def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: LocalNodes) -> None:
+def test_drift_allowance_is_subtracted_from_the_validity(engine_kind: str, nodes: LocalNodes) -> None:
     proxies = [FaultProxy(node) for node in nodes]
     try:
         lock = RedLock(
@@ -234,7 +234,7 @@ def test_the_drift_allowance_was_added_to_the_validity(engine_kind: str, nodes: 
         assert elapsed >= 0.1
         assert left <= 10 - 0.1 - 0.002 - 0.1
         with check_of_time():
-            assert left > 10 - 0.102 - elapsed - E
+            assert left > 10 - 0.102 - elapsed - SCHEDULING_DELAY
         for node_proxy in proxies:
             node_proxy.heal()
         lock.release()
@@ -264,7 +264,7 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
 
 
 # leandromoreira/redlock-rb 129
-def test_one_unreachable_node_made_the_acquire_fail(engine_kind: str, nodes: LocalNodes) -> None:
+def test_acquire_succeeds_with_one_of_three_nodes_unreachable(engine_kind: str, nodes: LocalNodes) -> None:
     three = list(nodes)[:3]
     three[0].kill()
     lock = RedLock([node.url for node in three], "name", 10, engine=engine_kind, node_timeout=PATIENT)
@@ -281,7 +281,7 @@ def test_one_unreachable_node_made_the_acquire_fail(engine_kind: str, nodes: Loc
 # redisson/redisson 1636
 @pytest.mark.timing
 @pytest.mark.parametrize("how", ["swallow", "pause", "kill"])
-def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
+def test_acquire_does_not_wait_for_the_timeout_of_one_failed_node(
     engine_kind: str, nodes: LocalNodes, node_proxy: FaultProxy, how: str
 ) -> None:
     urls = [node_proxy.url, *[node.url for node in nodes][1:]]
@@ -306,8 +306,10 @@ def test_with_one_node_down_each_acquire_waited_for_its_time_limit(
 
 
 # leandromoreira/redlock-rb 27, 148
-def test_scripts_were_not_loaded_again(engine_kind: str, node: LocalNode, a: Client) -> None:
-    lock = a()
+def test_scripts_are_reloaded_after_a_script_flush(
+    engine_kind: str, node: LocalNode, client_a: LockFactory
+) -> None:
+    lock = client_a()
     lock.acquire()
     for _ in range(2):
         lock.extend(1)
@@ -320,7 +322,7 @@ def test_scripts_were_not_loaded_again(engine_kind: str, node: LocalNode, a: Cli
 
 
 # leandromoreira/redlock-rb 27, 148
-def test_scripts_were_not_loaded_again_after_a_restart(engine_kind: str, server: str | None) -> None:
+def test_scripts_are_reloaded_after_a_server_restart(engine_kind: str, server: str | None) -> None:
     with LocalNodes(aof=True, server=server) as nodes:
         lock = Lock(nodes[0].url, "name", 10, engine=engine_kind)
         with lock:
@@ -328,15 +330,15 @@ def test_scripts_were_not_loaded_again_after_a_restart(engine_kind: str, server:
         lock.acquire()
         nodes[0].kill()
         nodes[0].start(empty=False)
-        eventually(lambda: _quietly(lambda: lock.extend(1)), what="the node answers again")
+        eventually(lambda: _false_if_unavailable(lambda: lock.extend(1)), what="the node answers again")
         lock.release()
         assert raw(nodes[0], "EXISTS", "name") == 0
         redbolt.close()
 
 
-def _quietly(verb: Callable[[], bool]) -> bool:
+def _false_if_unavailable(operation: Callable[[], bool]) -> bool:
     try:
-        return verb()
+        return operation()
     except NodesUnavailable:
         return False
 
@@ -345,8 +347,8 @@ def _quietly(verb: Callable[[], bool]) -> bool:
 @pytest.mark.parametrize(
     "text", ["NOSCRIPT No matching script. Please use EVAL.", "NOSCRIPT whatever", "NOSCRIPT"]
 )
-def test_a_missing_script_was_known_by_its_sentence(engine_kind: str, text: str) -> None:
-    def answers(argv: Argv) -> bytes | None:
+def test_noscript_is_recognized_by_its_error_code_alone(engine_kind: str, text: str) -> None:
+    def respond(argv: Argv) -> bytes | None:
         name = argv[0]
         if name == b"SET" and b"IFEQ" not in argv:
             return OK
@@ -357,7 +359,7 @@ def test_a_missing_script_was_known_by_its_sentence(engine_kind: str, text: str)
         return handshake(argv) or error("ERR unknown command")
 
     with ScriptedNode(
-        answer=lambda argv: error("ERR syntax error") if b"IFEQ" in argv else answers(argv)
+        answer=lambda argv: error("ERR syntax error") if b"IFEQ" in argv else respond(argv)
     ) as node:
         lock = Lock(node.url, "name", 10, engine=engine_kind)
         lock.acquire()
@@ -368,20 +370,20 @@ def test_a_missing_script_was_known_by_its_sentence(engine_kind: str, text: str)
 
 # redis/redis 4850
 @pytest.mark.slow
-def test_a_connection_cut_in_the_middle_of_an_acquire_left_the_lock_for_ever(
-    engine_kind: str, node: LocalNode, node_proxy: FaultProxy, b: Client
+def test_connection_reset_during_acquire_leaves_no_key(
+    engine_kind: str, node: LocalNode, node_proxy: FaultProxy, client_b: LockFactory
 ) -> None:
     names = [f"name {i}" for i in range(100)]
     other = Lock(node_proxy.url, "other", engine=engine_kind)
     for name in names:
-        eventually(lambda: _quietly(lambda: not other.locked()), what="there is a connection")
+        eventually(lambda: _false_if_unavailable(lambda: not other.locked()), what="there is a connection")
         node_proxy.drop_reply("SET", then="reset")
         with pytest.raises(NodesUnavailable):
             Lock(node_proxy.url, name, 60, engine=engine_kind).acquire(blocking=False)
     assert node_proxy.replies_lost == 100
     eventually(lambda: raw(node, "DBSIZE") == 0, 1, "every token is taken back")
     for name in names:
-        with b(10, name, blocking_timeout=0):
+        with client_b(10, name, blocking_timeout=0):
             pass
 
 
@@ -395,18 +397,18 @@ def test_a_connection_cut_in_the_middle_of_an_acquire_left_the_lock_for_ever(
         {"retry": redbolt.Retry(2, 0.01)},
     ],
 )
-def test_a_with_block_ran_although_the_lock_was_not_obtained(
-    a: Client, b: Client, options: dict[str, Any]
+def test_with_block_does_not_run_if_the_lock_is_not_acquired(
+    client_a: LockFactory, client_b: LockFactory, options: dict[str, Any]
 ) -> None:
-    b().acquire()
+    client_b().acquire()
     with pytest.raises(LockTimeout):
-        with a(**options):
+        with client_a(**options):
             pytest.fail("this block must not run")
 
 
 # sibson/redbeat 208, 238
 @pytest.mark.parametrize("blocking", [False, True])
-def test_an_exception_in_acquire_was_swallowed(engine_kind: str, blocking: bool) -> None:
+def test_connection_error_in_acquire_is_not_swallowed(engine_kind: str, blocking: bool) -> None:
     with ScriptedNode(answer=lambda argv: reset()) as node:
         lock = Lock(node.url, "name", 0.2, sleep=0.01, engine=engine_kind)
         with pytest.raises(NodesUnavailable):
@@ -462,10 +464,14 @@ def test_a_lock_held_at_program_exit_causes_no_error_output(
 
 
 # redis/redis-py 415
-def test_a_time_as_the_stored_value_let_an_old_holder_pass(
-    node: LocalNode, a: Client, b: Client, c: Client, clock: Callable[[float], None]
+def test_expired_holders_token_cannot_release_the_next_holders_lock(
+    node: LocalNode,
+    client_a: LockFactory,
+    client_b: LockFactory,
+    client_c: LockFactory,
+    clock: Callable[[float], None],
 ) -> None:
-    mine, theirs = a(5), b(10)
+    mine, theirs = client_a(5), client_b(10)
     mine.acquire()
     raw(node, "DEL", "name")  # the lease expires
     clock(5)
@@ -474,17 +480,19 @@ def test_a_time_as_the_stored_value_let_an_old_holder_pass(
     with pytest.raises(LockNotOwned):
         mine.release()
     assert raw(node, "GET", "name") == lease_of(theirs).token
-    assert c().acquire(blocking=False) is False
+    assert client_c().acquire(blocking=False) is False
 
 
 # py-sherlock/sherlock 66
-def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[[float], None]) -> None:
-    lock = a(5)
+def test_reacquire_and_extend_do_not_release_the_lock(
+    node: LocalNode, client_a: LockFactory, clock: Callable[[float], None]
+) -> None:
+    lock = client_a(5)
     lock.acquire()
     raw(node, "PEXPIRE", "name", 3000)
     clock(2)
-    for verb in (lock.reacquire, lambda: lock.extend(5, replace_ttl=True)):
-        verb()
+    for operation in (lock.reacquire, lambda: lock.extend(5, replace_ttl=True)):
+        operation()
         assert raw(node, "GET", "name") == lease_of(lock).token
         assert 4500 < raw(node, "PTTL", "name") <= 5000
         assert lock.held
@@ -494,27 +502,29 @@ def test_renewing_released_the_lock(node: LocalNode, a: Client, clock: Callable[
 
 # redisson/redisson 624
 @pytest.mark.slow
-def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
     spans: list[tuple[int, int]] = []
     end = time.monotonic() + 1.2
     latest_end = end + 5 * SLACK  # for a machine that has stalled
-    places = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
+    url_lists = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
         mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind, node_timeout=PATIENT)
         while time.monotonic() < (end if len(spans) > 5 else latest_end):
-            asked = now_ns()
+            requested_ns = now_ns()
             if not mine.acquire(blocking_timeout=5 * SLACK):
                 continue
             started = now_ns()
             lease = mine.lease
             assert lease is not None
             until = lease.valid_until_ns
-            assert asked < until < started + 200_000_000
+            assert requested_ns < until < started + 200_000_000
             if random.random() < 0.3:
                 while lease.held:  # like a slow holder whose lease expires first
                     time.sleep(0.01)
-            if started < until:  # or the thread has stalled for the whole lease
+            if started < until:  # false if the thread has stalled for the whole lease
                 spans.append((started, min(now_ns(), until)))
             try:
                 let_go(mine)
@@ -522,7 +532,7 @@ def test_a_lease_shorter_than_the_waiting_time_let_several_in(engine_kind: str, 
                 pass
 
     with ThreadPoolExecutor(4) as pool:
-        for future in [pool.submit(loop, urls) for urls in places * 2]:
+        for future in [pool.submit(loop, urls) for urls in url_lists * 2]:
             future.result(10 * SLACK)
     assert len(spans) > 5
     for (_, earlier_end), (later_start, _) in itertools.pairwise(sorted(spans)):
@@ -545,12 +555,12 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     left = lock.left()
     assert left <= 1 - 0.01 - 0.002
     with check_of_time():
-        assert left > 0.9 - E
+        assert left > 0.9 - SCHEDULING_DELAY
     up = node_proxy.bytes_up
     node_proxy.hold("down")
     extending = background.submit(lock.extend, 1, True)
     eventually(lambda: node_proxy.bytes_up > up, what="the extension has been sent")
-    clock(1.2)  # the delay of its reply
+    clock(1.2)  # the reply arrives after the lease has expired
     node_proxy.heal()
     with pytest.raises(LockLost):
         extending.result(5 * SLACK)
@@ -561,10 +571,10 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
 
 # glasslion/redlock 38
 @pytest.mark.parametrize("options", [{}, {"blocking_timeout": 0.1}, {"token": "mine"}])
-def test_a_second_acquire_overwrote_the_first_token(
-    node: LocalNode, a: Client, options: dict[str, Any]
+def test_second_acquire_does_not_overwrite_the_first_token(
+    node: LocalNode, client_a: LockFactory, options: dict[str, Any]
 ) -> None:
-    lock = a()
+    lock = client_a()
     lock.acquire()
     token = lease_of(lock).token
     with pytest.raises(LockError):
@@ -578,7 +588,7 @@ def test_a_second_acquire_overwrote_the_first_token(
 # mike-marcacci/node-redlock 313, 65, 168
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
-def test_releasing_an_expired_lock_was_retried_for_ever(
+def test_release_of_an_expired_lock_is_not_retried(
     engine_kind: str, nodes: LocalNodes, clock: Callable[[float], None], count: int
 ) -> None:
     lock = RedLock([node.url for node in nodes][:count], "name", 0.5, engine=engine_kind)
@@ -594,7 +604,7 @@ def test_releasing_an_expired_lock_was_retried_for_ever(
         took = time.monotonic() - started
         assert lock.lease is None
         with check_of_time():
-            assert took < 0.05 + E
+            assert took < 0.05 + SCHEDULING_DELAY
         raw(nodes[0], "PING", "the end")
         seen = []
         for event in monitor.listen():
@@ -611,10 +621,10 @@ def test_releasing_an_expired_lock_was_retried_for_ever(
 
 
 # rq/rq 1914
-def test_the_end_of_a_client_released_locks_that_it_had_failed_to_get(
-    node: LocalNode, a: Client, b: Client
+def test_close_does_not_release_a_lock_that_the_client_failed_to_acquire(
+    node: LocalNode, client_a: LockFactory, client_b: LockFactory
 ) -> None:
-    theirs, refused, mine = b(name="q1"), a(name="q1", blocking=False), a(name="q2")
+    theirs, refused, mine = client_b(name="q1"), client_a(name="q1", blocking=False), client_a(name="q2")
     assert theirs.acquire()
     assert not refused.acquire()
     assert mine.acquire()
@@ -626,10 +636,10 @@ def test_the_end_of_a_client_released_locks_that_it_had_failed_to_get(
 
 
 # mike-marcacci/node-redlock 296
-def test_the_lease_is_measured_from_the_successful_attempt(node, a, background, clock) -> None:
+def test_the_lease_is_measured_from_the_successful_attempt(node, client_a, background, clock) -> None:
     """The other library measured the lease from the first attempt."""
     raw(node, "SET", "name", "somebody else's")
-    lock = a(timeout=100, node_timeout=90, thread_local=False)
+    lock = client_a(timeout=100, node_timeout=90, thread_local=False)
     acquired = background.submit(lock.acquire, blocking_timeout=80)
     eventually(lambda: calls(node, "SET") > 1, what="the first attempt has failed")
     clock(50)
@@ -640,8 +650,10 @@ def test_the_lease_is_measured_from_the_successful_attempt(node, a, background, 
 
 
 # leandromoreira/redlock-rb 44
-def test_an_extension_took_milliseconds_for_seconds(node: LocalNode, a: Client) -> None:
-    lock = a(timeout=2, renew=True)
+def test_extend_and_renewal_do_not_confuse_seconds_with_milliseconds(
+    node: LocalNode, client_a: LockFactory
+) -> None:
+    lock = client_a(timeout=2, renew=True)
     lock.acquire()
     assert 1000 < raw(node, "PTTL", "name") <= 2000
     lock.extend(3, replace_ttl=True)
@@ -656,7 +668,7 @@ def test_an_extension_took_milliseconds_for_seconds(node: LocalNode, a: Client) 
 # CERT-Polska/Artemis 2632
 @pytest.mark.slow
 @pytest.mark.timing
-def test_children_made_by_fork_had_no_renewal(engine_kind: str, node: LocalNode) -> None:
+def test_lease_is_renewed_in_a_forked_child(engine_kind: str, node: LocalNode) -> None:
     with program(
         "forks", "renewed_in_a_child", urls=[node.url], engine_kind=engine_kind, timeout=0.5 * SLACK
     ) as process:
@@ -664,7 +676,7 @@ def test_children_made_by_fork_had_no_renewal(engine_kind: str, node: LocalNode)
 
 
 # tox-dev/filelock 634
-def test_a_child_freed_the_lock_of_its_parent(engine_kind: str, node: LocalNode) -> None:
+def test_forked_child_does_not_release_its_parents_lock(engine_kind: str, node: LocalNode) -> None:
     with program(
         "forks", "while_holding", urls=[node.url], engine_kind=engine_kind, thread_local=True
     ) as process:
@@ -672,13 +684,13 @@ def test_a_child_freed_the_lock_of_its_parent(engine_kind: str, node: LocalNode)
 
 
 # mike-marcacci/node-redlock 11
-def test_a_server_that_refused_writes_made_a_release_fail_in_silence(engine_kind: str) -> None:
+def test_release_raises_if_the_server_refuses_writes(engine_kind: str) -> None:
     misconf = error("MISCONF Redis is configured to save RDB snapshots, but it's unable to persist to disk.")
 
-    def answers(argv: Argv) -> bytes | None:
+    def respond(argv: Argv) -> bytes | None:
         return handshake(argv) or (OK if argv[0] == b"SET" else misconf)
 
-    with ScriptedNode(answer=answers) as node:
+    with ScriptedNode(answer=respond) as node:
         lock = Lock(node.url, "name", 10, engine=engine_kind)
         assert lock.acquire()
         with pytest.raises(ReleaseUnconfirmed, match="MISCONF"):
@@ -689,25 +701,29 @@ def test_a_server_that_refused_writes_made_a_release_fail_in_silence(engine_kind
 
 # coleifer/walrus 110
 @pytest.mark.timing
-def test_who_waited_for_a_dead_holder_slept_in_the_wrong_unit(node: LocalNode, a: Client) -> None:
+def test_waiter_acquires_promptly_when_a_dead_holders_key_expires(
+    node: LocalNode, client_a: LockFactory
+) -> None:
     raw(node, "SET", "name", "of somebody who has died", "PX", 300)
     started = time.monotonic()
     with check_of_time():
-        assert a().acquire(blocking_timeout=5 * SLACK)
-        assert time.monotonic() - started < 0.3 + 2 * E
+        assert client_a().acquire(blocking_timeout=5 * SLACK)
+        assert time.monotonic() - started < 0.3 + 2 * SCHEDULING_DELAY
 
 
 # coleifer/huey 308
 @pytest.mark.slow
 @pytest.mark.timing
-def test_the_lock_of_a_killed_worker_stayed_for_ever(engine_kind: str, node: LocalNode, a: Client) -> None:
+def test_killed_workers_lock_expires_within_one_lease(
+    engine_kind: str, node: LocalNode, client_a: LockFactory
+) -> None:
     lease = 0.6 * SLACK
     with program(
         "stops", "hold", urls=[node.url], engine_kind=engine_kind, timeout=lease
-    ) as process:  # it is renewed
+    ) as process:  # the worker renews its lease
         expect(process, "held")
         process.kill()
         started = time.monotonic()
         with check_of_time():
-            assert a().acquire(blocking_timeout=5 * SLACK)
-            assert time.monotonic() - started < lease + 2 * E
+            assert client_a().acquire(blocking_timeout=5 * SLACK)
+            assert time.monotonic() - started < lease + 2 * SCHEDULING_DELAY

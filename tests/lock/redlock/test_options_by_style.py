@@ -1,4 +1,4 @@
-"""Each option of a `RedLock` works in both styles, or causes a warning in the one that cannot follow it."""
+"""Each `RedLock` option works in both the named and the manager style, or warns where it has no effect."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import Actors, each_way
 from tests.support.clients import eventually, raw
 
-NAMED_ONLY = {
+NAMED_STYLE_OPTIONS = {
     "sleep": 1, "blocking": False, "blocking_timeout": 5, "raise_on_release_error": False, "retry": Retry(9),
     "max_handoffs": 2, "waiting": "tracking", "renew": True, "max_hold": 60, "on_lost": print, "fence": True,
     "confirm_release": False,
@@ -23,11 +23,11 @@ NAMED_ONLY = {
 
 
 @pytest.fixture(autouse=True)
-def _warns_again() -> None:
+def _reset_warnings() -> None:
     warn_once.cache_clear()
 
 
-def warned(caplog: pytest.LogCaptureFixture) -> list[str]:
+def warned_options(caplog: pytest.LogCaptureFixture) -> list[str]:
     """The option with which each warning begins."""
     return [message.split()[0] for message in caplog.messages if "has no effect" in message]
 
@@ -40,12 +40,12 @@ def use_manager(manager: Any) -> None:
 def test_manager_style_warns_once_per_ignored_option(
     actors: Actors, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for option, value in NAMED_ONLY.items():
+    for option, value in NAMED_STYLE_OPTIONS.items():
         caplog.clear()
         manager = actors.classes.RedLock([valkey.url], engine=actors.engine_kind, **{option: value})
         use_manager(manager)
         use_manager(manager)
-        assert warned(caplog) == [option]
+        assert warned_options(caplog) == [option]
 
 
 def test_manager_style_warns_about_ignored_option_set_as_attribute(
@@ -54,7 +54,7 @@ def test_manager_style_warns_about_ignored_option_set_as_attribute(
     manager = redbolt.RedLock([valkey.url])
     manager.blocking_timeout = 5
     use_manager(manager)
-    assert warned(caplog) == ["blocking_timeout"]
+    assert warned_options(caplog) == ["blocking_timeout"]
 
 
 @pytest.mark.parametrize("lock_type", ["RedLock", "ReentrantRedLock"])
@@ -71,7 +71,7 @@ def test_named_lock_warns_that_retry_count_and_retry_delay_are_ignored(
     make = getattr(module, lock_type)
     make([valkey.url], "name", engine=engine_kind)
     make([valkey.url], "name", engine=engine_kind, **{option: value})
-    assert warned(caplog) == [option]
+    assert warned_options(caplog) == [option]
 
 
 def test_supported_options_cause_no_warning(
@@ -84,7 +84,7 @@ def test_supported_options_cause_no_warning(
     use_manager(redbolt.RedLock(urls, blocking=False, retry_count=1, renew=False, engine=engine_kind))
     remade(redbolt.RedLock, {"clients": urls, "name": "name", "retry_count": 3, "retry_delay": 0.2}, {})
     with redbolt.RedLock(urls, "name", retry=Retry(2), retry_count=5, blocking=False, engine=engine_kind):
-        assert warned(caplog) == []
+        assert warned_options(caplog) == []
 
 
 @each_way
