@@ -18,7 +18,7 @@ from tests.support.proxy import FaultProxy
 
 actors = actors_on_valkey
 
-KINDS = {
+LOCK_FACTORIES = {
     "Lock": lambda api, url, **options: api.Lock(url, "name", **options),
     "RedLock": lambda api, url, **options: api.RedLock([url], "name", **options),
     "ReentrantLock": lambda api, url, **options: api.ReentrantLock(url, "name", **options),
@@ -32,29 +32,29 @@ KINDS = {
 
 @pytest.fixture
 def proxy(valkey):
-    with FaultProxy(valkey) as made:
-        yield made
+    with FaultProxy(valkey) as fault_proxy:
+        yield fault_proxy
 
 
-def new(actors, url, kind="Lock", **options):
+def make_lock(actors, url, kind="Lock", **options):
     api = redbolt if actors.api == "threads" else redbolt.asyncio
     options = {"confirm_release": False, "engine": actors.engine_kind, "node_timeout": 10, **options}
-    return KINDS[kind](api, url, **options)
+    return LOCK_FACTORIES[kind](api, url, **options)
 
 
-def settled():
+def wait_for_pending_releases():
     eventually(lambda: not unconfirmed._state.pending and not unconfirmed._state.reader.is_running, 15)
 
 
 def is_free(valkey, kind):
-    rival = KINDS["write" if kind == "read" else kind](redbolt, valkey.url)
-    return not rival.locked()
+    other_lock = LOCK_FACTORIES["write" if kind == "read" else kind](redbolt, valkey.url)
+    return not other_lock.locked()
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_caller_goes_on_while_the_release_is_on_its_way(actors, valkey, proxy, kind, caplog):
-    lock, holder = new(actors, proxy.url, kind), actors.new()
+@pytest.mark.parametrize("kind", LOCK_FACTORIES)
+def test_unconfirmed_release_returns_before_reaching_the_server(actors, valkey, proxy, kind, caplog):
+    lock, holder = make_lock(actors, proxy.url, kind), actors.new()
     assert holder.do(lock.acquire)
     proxy.hold("up")
     holder.do(lock.release)
@@ -63,20 +63,20 @@ def test_the_caller_goes_on_while_the_release_is_on_its_way(actors, valkey, prox
 
     proxy.heal()
     eventually(lambda: is_free(valkey, kind))
-    settled()
+    wait_for_pending_releases()
     assert caplog.messages == []
 
 
 @pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
-def test_a_process_never_meets_its_own_released_token(actors, valkey, proxy, kind):
-    """The next caller has a shorter way to the server, so its attempt comes first."""
-    lock, holder = new(actors, proxy.url, kind), actors.new()
+def test_acquire_is_not_refused_by_a_pending_release_of_the_same_process(actors, valkey, proxy, kind):
+    """The next caller bypasses the delaying proxy, so its attempt reaches the server before the release."""
+    lock, holder = make_lock(actors, proxy.url, kind), actors.new()
     assert holder.do(lock.acquire)
     proxy.hold("up")
     holder.do(lock.release)
 
     raw(valkey, "CONFIG", "RESETSTAT")
-    following = new(actors, valkey.url, kind, confirm_release=True)
+    following = make_lock(actors, valkey.url, kind, confirm_release=True)
     attempt = actors.new().start(lambda: following.acquire(blocking=False))
     eventually(
         lambda: any(
@@ -99,7 +99,7 @@ def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, capl
         start(state)
 
     losses, events = [], []
-    lock = new(actors, valkey.url, kind, on_lost=lambda lease, reason: losses.append(reason))
+    lock = make_lock(actors, valkey.url, kind, on_lost=lambda lease, reason: losses.append(reason))
     holder = actors.new()
     stop = redbolt.observe(lambda event: events.append(event.what))
     try:
@@ -120,8 +120,8 @@ def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, capl
     ]
 
 
-def test_a_loss_that_is_known_still_raises(actors, valkey):
-    lock, holder = new(actors, valkey.url), actors.new()
+def test_unconfirmed_release_raises_for_an_already_known_loss(actors, valkey):
+    lock, holder = make_lock(actors, valkey.url), actors.new()
     assert holder.do(lock.acquire)
     raw(valkey, "SET", "name", "another holder")
     holder.do(lambda: lock.lease.shorten(1))
@@ -131,8 +131,8 @@ def test_a_loss_that_is_known_still_raises(actors, valkey):
 
 
 @pytest.mark.parametrize("lost", ["up", "down"])
-def test_a_release_that_fails_is_repeated_and_is_no_loss(actors, valkey, proxy, lost, caplog):
-    lock, holder = new(actors, proxy.url, node_timeout=1), actors.new()
+def test_failed_unconfirmed_release_is_retried_and_reports_no_loss(actors, valkey, proxy, lost, caplog):
+    lock, holder = make_lock(actors, proxy.url, node_timeout=1), actors.new()
     assert holder.do(lock.acquire)
     proxy.swallow(lost)
     holder.do(lock.release)
@@ -141,14 +141,14 @@ def test_a_release_that_fails_is_repeated_and_is_no_loss(actors, valkey, proxy, 
     proxy.heal()
 
     eventually(lambda: not raw(valkey, "EXISTS", "name"), 15)
-    settled()
+    wait_for_pending_releases()
     assert not [message for message in caplog.messages if "was lost" in message]
 
 
-def test_at_the_bound_the_caller_waits(actors, valkey, proxy, monkeypatch):
-    settled()
+def test_release_blocks_when_max_pending_releases_are_unanswered(actors, valkey, proxy, monkeypatch):
+    wait_for_pending_releases()
     monkeypatch.setattr(unconfirmed, "MAX_PENDING", 2)
-    holder, locks = actors.new(), [new(actors, proxy.url, prefix=f"{number}:") for number in range(3)]
+    holder, locks = actors.new(), [make_lock(actors, proxy.url, prefix=f"{number}:") for number in range(3)]
     for lock in locks:
         assert holder.do(lock.acquire)
     proxy.hold("up")
@@ -163,7 +163,7 @@ def test_at_the_bound_the_caller_waits(actors, valkey, proxy, monkeypatch):
 
 
 def test_a_waiter_of_the_process_gets_the_lock_by_a_hand_off(actors, valkey):
-    lock, holder = new(actors, valkey.url), actors.new()
+    lock, holder = make_lock(actors, valkey.url), actors.new()
     assert holder.do(lock.acquire)
     lease = holder.do(lambda: lock.lease)
     waiter = actors.new().start(lock.acquire)
@@ -197,7 +197,7 @@ def test_a_release_is_written_without_the_watchdog(valkey, monkeypatch):
         monkeypatch.setattr(Maintenance, "do_work", lambda self: None)
     eventually(lambda: not raw(valkey, "EXISTS", "name"))
     monkeypatch.undo()
-    settled()
+    wait_for_pending_releases()
 
 
 @pytest.mark.slow
@@ -205,21 +205,21 @@ def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(v
     lock = redbolt.Lock(valkey.url, "name", 600, engine="pure", confirm_release=False, node_timeout=10)
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         assert lock.acquire()
-        with Interrupt() as nowhere:
+        with Interrupt() as dry_run:
             lock.release()
 
-    places = [place for place in nowhere.seen if "/_pure/" in place[0].co_filename]
-    assert any(place[0].co_name == "_send_undos" for place in places)
-    for place in places:
-        assert lock.acquire(blocking_timeout=20), place
+    points = [point for point in dry_run.seen if "/_pure/" in point[0].co_filename]
+    assert any(point[0].co_name == "_send_undos" for point in points)
+    for point in points:
+        assert lock.acquire(blocking_timeout=20), point
         assert raw(valkey, "GET", "name") == lock.lease.value
-        if run_with_interrupt(place, lock.release):
+        if run_with_interrupt(point, lock.release):
             with suppress(redbolt.LockNotOwned):
-                lock.release()  # an interrupted release can be repeated
-        eventually(lambda: not raw(valkey, "EXISTS", "name"), what=f"it is free after {place}")
+                lock.release()  # an interrupted release can be retried
+        eventually(lambda: not raw(valkey, "EXISTS", "name"), what=f"it is free after {point}")
 
 
-def test_the_option_survives_a_pickle_and_reaches_a_decorator(valkey, proxy):
+def test_confirm_release_survives_pickling_and_applies_to_decorators(valkey, proxy):
     lock = pickle.loads(pickle.dumps(redbolt.Lock(valkey.url, "name", confirm_release=False)))
     assert not lock._lock_profile.options.confirm_release
 
@@ -229,7 +229,7 @@ def test_the_option_survives_a_pickle_and_reaches_a_decorator(valkey, proxy):
     eventually(lambda: not raw(valkey, "EXISTS", "name"))
 
 
-def test_calls_that_need_their_reply_work_on_such_a_connection(valkey):
+def test_jobs_transactions_and_stocks_work_with_confirm_release_false(valkey):
     servers = redbolt.connect(valkey.url, confirm_release=False)
     job = servers.once("job", every="1h")(lambda: "ran")
     assert [job(), job()] == ["ran", None]
@@ -240,6 +240,6 @@ def test_calls_that_need_their_reply_work_on_such_a_connection(valkey):
 
 
 @pytest.mark.parametrize("url", ["postgresql://127.0.0.1:1/shop", "zookeeper://127.0.0.1:1"])
-def test_other_backends_refuse_the_option(url):
+def test_sql_and_zk_backends_reject_confirm_release(url):
     with pytest.raises(TypeError, match="confirm_release"):
         redbolt.connect(url, confirm_release=False).lock("name")

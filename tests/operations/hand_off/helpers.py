@@ -8,12 +8,12 @@ from tests.support.clients import SLACK
 from tests.support.waiters import AnyLock, tokens_on
 from tests.support.waiting import Deployment
 
-LONG = 5.0 * SLACK
+LONG_TIMEOUT = 5.0 * SLACK
 
 
 def tokens(deployment: Deployment) -> list[bytes | None]:
     return tokens_on(deployment.servers)
 
 
-def renewed(deployment: Deployment, timeout: float = 10, **options: Any) -> AnyLock:
+def renewing_lock(deployment: Deployment, timeout: float = 10, **options: Any) -> AnyLock:
     return deployment.lock(timeout=timeout, renew=True, **options)

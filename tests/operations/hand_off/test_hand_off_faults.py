@@ -14,7 +14,7 @@ from redbolt import LockLost, ReleaseUnconfirmed
 from redbolt._engine import Settings
 from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
 from redbolt.local import LocalNodes
-from tests.operations.hand_off.helpers import LONG, tokens
+from tests.operations.hand_off.helpers import LONG_TIMEOUT, tokens
 from tests.support.clients import PATIENT, SLACK, eventually, raw
 from tests.support.faults import E, Field, T, within
 from tests.support.proxy import FaultProxy
@@ -29,65 +29,67 @@ from tests.support.waiting import NAME, Deployment
 ENTER_LUA = REENTRANT_ACQUIRE.variants[-1][1]
 
 
-MINORITY = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned", "refused"]
+MINORITY_FAULTS = ["paused", "killed", "emptied", "sliced", "cut", "lost", "partitioned", "refused"]
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("fault", MINORITY)
-@pytest.mark.parametrize("bad", [1, 2])
-def test_while_less_than_a_quorum_fails_it_is_handed_on(
-    engine_kind: str, valkeys: LocalNodes, fault: str, bad: int
+@pytest.mark.parametrize("fault", MINORITY_FAULTS)
+@pytest.mark.parametrize("faulty_count", [1, 2])
+def test_hand_off_succeeds_while_a_minority_of_nodes_fails(
+    engine_kind: str, valkeys: LocalNodes, fault: str, faulty_count: int
 ) -> None:
     """The hand-off is confirmed in time, and the old token stays on no node."""
-    with Field(valkeys, 5, bad, fault, engine_kind) as field:
-        field.warm_up()
+    with Field(valkeys, 5, faulty_count, fault, engine_kind) as faulty_nodes:
+        faulty_nodes.warm_up()
 
-        def make(**options: Any) -> AnyLock:
-            return field.lock(NAME, blocking=True, sleep=60, **options)
+        def make_lock(**options: Any) -> AnyLock:
+            return faulty_nodes.lock(NAME, blocking=True, sleep=60, **options)
 
-        line, stay = Waiters(make), Stay()
-        holder = Holder(make())
-        eventually(lambda: list(map(token_on, field.servers())) == [holder.token] * 5)
-        line.join(0, inside=stay)
+        line, section = Waiters(make_lock), Stay()
+        holder = Holder(make_lock())
+        eventually(lambda: list(map(token_on, faulty_nodes.servers())) == [holder.token] * 5)
+        line.join(0, inside=section)
         line.join(1)
-        field.strike()
+        faulty_nodes.strike()
         with within(T + E):
             holder.let_go().result()
-        lease = stay.inside()
+        lease = section.inside()
         assert lease.token != holder.token
         assert lease.held
-        eventually(lambda: list(map(token_on, field.good)) == [lease.token] * len(field.good))
-        field.heal()
-        eventually(lambda: holder.token not in map(token_on, field.servers()), 2, "the old token is gone")
-        stay.leave()
+        eventually(lambda: list(map(token_on, faulty_nodes.good)) == [lease.token] * len(faulty_nodes.good))
+        faulty_nodes.heal()
+        eventually(
+            lambda: holder.token not in map(token_on, faulty_nodes.servers()), 2, "the old token is gone"
+        )
+        section.leave()
         assert line.end() == [True, True]
-        nothing_left(field.servers(), 2)
+        nothing_left(faulty_nodes.servers(), 2)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["paused", "killed", "cut", "lost", "partitioned", "refused"])
-@pytest.mark.parametrize(("of", "bad"), [(1, 1), (5, 3), (5, 5)])
-def test_without_a_quorum_nothing_is_handed_on(
-    engine_kind: str, valkeys: LocalNodes, fault: str, of: int, bad: int
+@pytest.mark.parametrize(("node_count", "faulty_count"), [(1, 1), (5, 3), (5, 5)])
+def test_hand_off_without_a_quorum_is_undone(
+    engine_kind: str, valkeys: LocalNodes, fault: str, node_count: int, faulty_count: int
 ) -> None:
-    """Nodes that replaced the token undo it, and the release can be repeated. The waiters go on waiting, and
-    acquire the lock when the nodes work again.
+    """Nodes that replaced the token undo that, and the release can be retried. The waiters keep waiting, and
+    acquire the lock when the nodes recover.
     """
-    with Field(valkeys, of, bad, fault, engine_kind) as field:
-        field.warm_up()
+    with Field(valkeys, node_count, faulty_count, fault, engine_kind) as faulty_nodes:
+        faulty_nodes.warm_up()
 
-        def make(**options: Any) -> AnyLock:
-            return field.lock(NAME, blocking=True, sleep=0.02, **options)
+        def make_lock(**options: Any) -> AnyLock:
+            return faulty_nodes.lock(NAME, blocking=True, sleep=0.02, **options)
 
-        line, stay = Waiters(make), Stay()
-        holder = make()
+        line, section = Waiters(make_lock), Stay()
+        holder = make_lock()
         holder.acquire()
         assert holder.lease is not None
         old = holder.lease
-        eventually(lambda: list(map(token_on, field.servers())) == [old.token] * of)
-        line.join(0, inside=stay)
+        eventually(lambda: list(map(token_on, faulty_nodes.servers())) == [old.token] * node_count)
+        line.join(0, inside=section)
         line.join(1)
-        field.strike()
+        faulty_nodes.strike()
         confirmed = False
         with within(T + E):
             try:
@@ -99,10 +101,10 @@ def test_without_a_quorum_nothing_is_handed_on(
         if fault not in ("cut", "lost"):  # these faults happen only once
             assert not confirmed
             assert line.served == []
-        field.heal()
+        faulty_nodes.heal()
         if not confirmed:
 
-            def again() -> bool:
+            def retry_release() -> bool:
                 try:
                     holder.release()
                 except ReleaseUnconfirmed:
@@ -111,78 +113,82 @@ def test_without_a_quorum_nothing_is_handed_on(
                     assert fault == "killed"  # its servers have lost all keys
                 return True
 
-            eventually(again, 5, "the release is confirmed")
-        lease = stay.inside()
+            eventually(retry_release, 5, "the release is confirmed")
+        lease = section.inside()
         assert lease.held
         assert lease.token != old.token
-        stay.leave()
+        section.leave()
         assert line.end() == [True, True]
         assert line.served == [0, 1]
-        nothing_left(field.servers(), 2)
+        nothing_left(faulty_nodes.servers(), 2)
 
 
-@pytest.mark.parametrize("of", [1, 5])
-def test_a_lock_that_was_lost_is_not_handed_on(engine_kind: str, valkeys: LocalNodes, of: int) -> None:
-    with Field(valkeys, of, 0, "emptied", engine_kind) as field:
+@pytest.mark.parametrize("node_count", [1, 5])
+def test_lost_lock_is_not_handed_off(engine_kind: str, valkeys: LocalNodes, node_count: int) -> None:
+    with Field(valkeys, node_count, 0, "emptied", engine_kind) as faulty_nodes:
 
-        def make(**options: Any) -> AnyLock:
-            return field.lock(NAME, blocking=True, sleep=60, node_timeout=PATIENT, **options)
+        def make_lock(**options: Any) -> AnyLock:
+            return faulty_nodes.lock(NAME, blocking=True, sleep=60, node_timeout=PATIENT, **options)
 
-        line, stay = Waiters(make), Stay()
-        holder = Holder(make())
-        line.join(0, inside=stay)
-        for server in field.good:
+        line, section = Waiters(make_lock), Stay()
+        holder = Holder(make_lock())
+        line.join(0, inside=section)
+        for server in faulty_nodes.good:
             eventually(lambda server=server: raw(server, "DEL", NAME) == 1)  # type: ignore[misc]
         try:
             with pytest.raises(LockLost):
                 holder.let_go().result()
-            stay.inside()
+            section.inside()
         finally:
-            stay.leave()
+            section.leave()
         assert line.end() == [True]
-        nothing_left(field.servers())
+        nothing_left(faulty_nodes.servers())
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("answers", ["first", "last"])
+@pytest.mark.parametrize("reply_order", ["first", "last"])
 @pytest.mark.parametrize("lost", [1, 2])
 @pytest.mark.usefixtures("untimed_turns")
 def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
-    engine_kind: str, valkeys: LocalNodes, answers: str, lost: int
+    engine_kind: str, valkeys: LocalNodes, reply_order: str, lost: int
 ) -> None:
-    """Otherwise the quorum has no margin. A node that replies after the others gets it a little later."""
+    """Otherwise the quorum has no margin. A node that replies after the others gets the key a
+    little later.
+    """
     with ExitStack() as stack:
         proxies = [stack.enter_context(FaultProxy(server)) for server in valkeys]
         urls = [proxy.url for proxy in proxies]
 
-        def make(**options: Any) -> AnyLock:
-            return redbolt.RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options)
+        def make_lock(**options: Any) -> AnyLock:
+            return redbolt.RedLock(
+                urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
+            )
 
-        line, stay = Waiters(make), Stay()
-        holder = Holder(make())
+        line, section = Waiters(make_lock), Stay()
+        holder = Holder(make_lock())
         eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
-        more = 0 if answers == "first" else 3
+        more = 0 if reply_order == "first" else 3
         line.join_all(range(more))
-        line.join(more, inside=stay)
+        line.join(more, inside=section)
         line.listens()
-        forgetful = list(valkeys)[5 - lost :]
-        for server in forgetful:
+        missing_key_nodes = list(valkeys)[5 - lost :]
+        for server in missing_key_nodes:
             raw(server, "DEL", NAME)
-        for proxy in proxies[: 5 - lost] if answers == "first" else proxies[5 - lost :]:
+        for proxy in proxies[: 5 - lost] if reply_order == "first" else proxies[5 - lost :]:
             proxy.delay(down=0.02 * SLACK)
         holder.let_go().result()
-        lease = stay.inside()
+        lease = section.inside()
         try:
             eventually(
                 lambda: list(map(token_on, valkeys)) == [lease.token] * 5, 1, "each node has the new token"
             )
-            for server in forgetful:
-                life = raw(server, "PTTL", NAME)
-                assert 0 < life <= 10_000
+            for server in missing_key_nodes:
+                ttl_ms = raw(server, "PTTL", NAME)
+                assert 0 < ttl_ms <= 10_000
                 with check_of_time():
-                    assert life > 9_000 - 1000 * E
+                    assert ttl_ms > 9_000 - 1000 * E
         finally:
-            stay.leave()
+            section.leave()
             line.end()
         nothing_left(valkeys)
 
@@ -201,8 +207,8 @@ def test_a_lock_held_by_another_client_is_not_handed_off(deployment: Deployment,
     deployment.free()
 
 
-@pytest.mark.parametrize("swap", [HAND_OFF, REENTRANT_HAND_OFF], ids=lambda program: program.name)
-def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
+@pytest.mark.parametrize("swap", [HAND_OFF, REENTRANT_HAND_OFF], ids=lambda command: command.name)
+def test_hand_off_is_ordered_after_an_unanswered_write_of_the_previous_token(
     engine_of, valkeys: LocalNodes, swap: Command
 ) -> None:
     """The hand-off uses that write's connection, even if it is busy, so that the node runs both in order."""
@@ -218,17 +224,17 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
         engine = engine_of(slow.url, valkeys[0].url, valkeys[1].url)
         limit = round(2 * SLACK * 1e9)
 
-        def run(program: Command, token: bytes, *more: bytes, quorum: int = 2) -> bool:
+        def run(command: Command, token: bytes, *more: bytes, quorum: int = 2) -> bool:
             votes = engine.votes()
             granted: bool = engine.attempt(
-                votes, b"name", token, Settings(10_000, quorum, 10**8, limit, program), (*extra, *more)
+                votes, b"name", token, Settings(10_000, quorum, 10**8, limit, command), (*extra, *more)
             )
             return granted
 
         assert run(take, b"one", quorum=3)
         assert run(swap, b"two", b"one")
         busy = InBackground(lambda: ask(engine, EXISTS, key=b"other", quorum=3, limit=1))
-        assert asked.wait(LONG)
+        assert asked.wait(LONG_TIMEOUT)
         assert run(swap, b"three", b"two")
 
         def sent() -> list[int]:
@@ -240,9 +246,9 @@ def test_it_is_sent_behind_an_unanswered_write_of_the_token_before(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("held", ["up", "down"])
-def test_chains_while_a_node_is_late(
-    engine_kind: str, valkeys: LocalNodes, held: Literal["up", "down"]
+@pytest.mark.parametrize("direction", ["up", "down"])
+def test_consecutive_hand_offs_leave_no_token_on_a_delayed_node(
+    engine_kind: str, valkeys: LocalNodes, direction: Literal["up", "down"]
 ) -> None:
     """Delayed commands reach the node in any order across its connections, some of which other threads use
     meanwhile. No token may stay on the node.
@@ -252,7 +258,7 @@ def test_chains_while_a_node_is_late(
         options: Any = {"sleep": 60, "engine": engine_kind, "node_timeout": 0.5 * SLACK, "max_handoffs": 100}
         stop = threading.Event()
 
-        def make() -> AnyLock:
+        def make_lock() -> AnyLock:
             return redbolt.RedLock(urls, NAME, 20, **options)
 
         def disturb(number: int) -> None:
@@ -263,26 +269,26 @@ def test_chains_while_a_node_is_late(
 
         others = [InBackground(lambda number=number: disturb(number)) for number in range(3)]  # type: ignore[misc]
         for attempt in range(15):
-            line, stay = Waiters(make), Stay()
-            holder = Holder(make())
+            line, section = Waiters(make_lock), Stay()
+            holder = Holder(make_lock())
             line.join_all(range(3))
-            line.join(3, inside=stay)
+            line.join(3, inside=section)
             line.join_all(range(4, 8))
-            proxy.hold(held)
+            proxy.hold(direction)
             holder.let_go().result()
-            stay.inside()
+            section.inside()
             if attempt % 2:
                 proxy.heal()
-            stay.leave()
+            section.leave()
             line.end()
             proxy.heal()
 
-            def gone() -> bool:
+            def has_no_tokens() -> bool:
                 found = list(map(token_on, valkeys))
                 assert not any(found), str(found)
                 return True
 
-            eventually(gone, 2, f"no token is left in round {attempt}")
+            eventually(has_no_tokens, 2, f"no token is left in round {attempt}")
         stop.set()
         for other in others:
             other.result()
@@ -294,7 +300,7 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
     acquires the lock, and no token is left.
     """
     inside: list[int] = []
-    broken: list[str] = []
+    violations: list[str] = []
     served = [0] * 6
     stop = threading.Event()
     urls = [server.url for server in valkeys]
@@ -303,11 +309,11 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
         lock = redbolt.RedLock(urls, NAME, 10, sleep=0.01, engine=engine_kind, blocking_timeout=10 * SLACK)
         while not stop.is_set():
             if not lock.acquire():
-                broken.append(f"{number} was not served")
+                violations.append(f"{number} was not served")
                 return
             inside.append(number)
             if inside != [number]:
-                broken.append(f"{inside} at once")
+                violations.append(f"{inside} at once")
             inside.remove(number)
             try:
                 lock.release()
@@ -316,44 +322,44 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
             served[number] += 1
 
     workers = [InBackground(lambda number=number: work(number)) for number in range(6)]  # type: ignore[misc]
-    chance = random.Random(7)
+    rng = random.Random(7)
     for _ in range(20):
-        server = chance.choice(list(valkeys))
+        server = rng.choice(list(valkeys))
         server.pause()
-        stop.wait(chance.uniform(0, 0.08))
+        stop.wait(rng.uniform(0, 0.08))
         server.resume()
-        stop.wait(chance.uniform(0, 0.01))
+        stop.wait(rng.uniform(0, 0.01))
     try:
-        eventually(lambda: broken or min(served) > 3)
+        eventually(lambda: violations or min(served) > 3)
     finally:
         stop.set()
     for worker in workers:
         worker.result(20)
-    assert not broken
+    assert not violations
     nothing_left(valkeys, 3)
 
 
 def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind, valkeys, monkeypatch):
-    def make():
+    def make_lock():
         return redbolt.RedLock(
-            [node.url for node in valkeys], NAME, 60, engine=engine_kind, node_timeout=LONG
+            [node.url for node in valkeys], NAME, 60, engine=engine_kind, node_timeout=LONG_TIMEOUT
         )
 
     monkeypatch.setattr("redbolt._waiting.wait_loop.HAND_OFF_WAIT_NS", 60 * 10**9)  # the waiter stays idle
-    line, stay = Waiters(make), Stay()
-    holder = Holder(make())
+    line, section = Waiters(make_lock), Stay()
+    holder = Holder(make_lock())
     eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
-    line.join(0, inside=stay)
+    line.join(0, inside=section)
     raw(valkeys[4], "SET", NAME, "a contender's", "PX", 60_000)
     raw(valkeys[3], "DEL", NAME)
     # Both refusals count as if they had arrived before the quorum's replies.
     monkeypatch.setattr("redbolt._operations.hand_off._classify_nodes", lambda *_: (0b11000, 0, 0))
 
     holder.let_go().result()
-    lease = stay.inside()
+    lease = section.inside()
     try:
         eventually(lambda: not holder.lock._lock_engine.pending(lease.value))
         assert token_on(valkeys[3]) == lease.value
     finally:
-        stay.leave()
+        section.leave()
         line.end()

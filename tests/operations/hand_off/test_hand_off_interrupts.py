@@ -20,7 +20,7 @@ from redbolt._base.clock import now_ns
 from redbolt._operations import hand_off
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
-from tests.operations.hand_off.helpers import LONG, renewed
+from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
@@ -31,15 +31,15 @@ from tests.support.waiting import LOCK_TYPES, NAME, Deployment
 
 
 @contextmanager
-def signals() -> Iterator[Callable[[], None]]:
+def main_thread_interrupter() -> Iterator[Callable[[], None]]:
     """Yields a function that interrupts the main thread."""
     main = threading.main_thread().ident
     assert main is not None
 
-    def strike(number: int, frame: object) -> None:
+    def raise_interrupt(number: int, frame: object) -> None:
         raise Interrupted
 
-    before = signal.signal(signal.SIGUSR1, strike)
+    before = signal.signal(signal.SIGUSR1, raise_interrupt)
     try:
         yield lambda: signal.pthread_kill(main, signal.SIGUSR1)
     finally:
@@ -47,22 +47,22 @@ def signals() -> Iterator[Callable[[], None]]:
 
 
 def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Waiters) -> None:
-    """As the first waiter, and behind another one."""
+    """The waiter is interrupted once at the head of the queue, and once behind another waiter."""
     deployment.take()
     for ahead in (0, 1):
         line.join_all(range(ahead))
         lock = deployment.lock()
 
-        def strike(ahead: int = ahead) -> None:
+        def interrupt_when_ready(ahead: int = ahead) -> None:
             eventually(lambda: line.size == ahead + 1)
             line.listens()
-            hit()
+            send_interrupt()
 
-        with signals() as hit:
-            striking = InBackground(strike)
+        with main_thread_interrupter() as send_interrupt:
+            interrupter = InBackground(interrupt_when_ready)
             with pytest.raises(Interrupted):
                 lock.acquire()
-        striking.result()
+        interrupter.result()
         assert lock.lease is None
         assert line.size == ahead
     line.join(1)
@@ -72,32 +72,34 @@ def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Wa
 
 
 @pytest.mark.parametrize("others", [0, 2])
-def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode, others: int) -> None:
+def test_lock_is_passed_on_if_the_recipient_is_interrupted_during_the_hand_off(
+    engine_kind: str, valkey: LocalNode, others: int
+) -> None:
     """The waiter has left when the reply arrives: the lock is handed to the next waiter, or released."""
     with FaultProxy(valkey) as proxy:
 
-        def make(**options: Any) -> AnyLock:
+        def make_lock(**options: Any) -> AnyLock:
             return redbolt.Lock(
-                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make)
-        holder = Holder(make())
-        lock = make()
+        line = Waiters(make_lock)
+        holder = Holder(make_lock())
+        lock = make_lock()
 
-        def strike() -> None:
+        def interrupt_when_ready() -> None:
             eventually(lambda: line.size == 1)
             line.join_all(range(others))
             proxy.hold("down")
             holder.let_go()
             eventually(lambda: token_on(valkey) != holder.token)
-            hit()
+            send_interrupt()
 
-        with signals() as hit:
-            striking = InBackground(strike)
+        with main_thread_interrupter() as send_interrupt:
+            interrupter = InBackground(interrupt_when_ready)
             with pytest.raises(Interrupted):
                 lock.acquire()
-        striking.result()
+        interrupter.result()
         assert lock.lease is None
         proxy.heal()
         holder.releasing.result()
@@ -108,39 +110,41 @@ def test_interrupted_while_it_is_handed_the_lock(engine_kind: str, valkey: Local
 
 
 def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kind, valkeys, monkeypatch):
-    """The quorum is there before the connection to the fifth node has opened."""
+    """The quorum is reached before the connection to the fifth node has opened."""
     monkeypatch.setattr(hand_off, "Attempt", partial(hand_off.Attempt, nodes=0b01111))
     monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Interrupted))
-    with Deployment("RedLock", engine_kind, list(valkeys)) as five:
-        lock, line = five.lock(timeout=60), Waiters(five.lock)
+    with Deployment("RedLock", engine_kind, list(valkeys)) as deployment:
+        lock, line = deployment.lock(timeout=60), Waiters(deployment.lock)
         while lock.acquire() and token_on(valkeys[4]) != lock.lease.value:
             lock.release()
         line.join(0)
         with pytest.raises(Interrupted):
             lock.release()
         assert line.end() == [True]
-        nothing_left(five.servers)
+        nothing_left(deployment.servers)
 
 
-def test_its_time_ends_while_it_is_handed_the_lock(engine_kind: str, valkey: LocalNode) -> None:
+def test_waiter_that_times_out_during_a_hand_off_still_gets_the_lock(
+    engine_kind: str, valkey: LocalNode
+) -> None:
     """The waiter waits for the outcome of the hand-off, which is known soon. The next one is served, too."""
     with FaultProxy(valkey) as proxy:
 
-        def make(**options: Any) -> AnyLock:
+        def make_lock(**options: Any) -> AnyLock:
             return redbolt.Lock(
-                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make)
-        holder = Holder(make())
-        patience = 0.15 * SLACK
+        line = Waiters(make_lock)
+        holder = Holder(make_lock())
+        wait_timeout = 0.15 * SLACK
         started = now_ns()
-        line.join(0, blocking_timeout=patience)
+        line.join(0, blocking_timeout=wait_timeout)
         line.join(1)
         proxy.hold("down")
         holder.let_go()
         eventually(lambda: token_on(valkey) != holder.token)
-        eventually(lambda: now_ns() > started + (patience + 0.02) * 1e9)
+        eventually(lambda: now_ns() > started + (wait_timeout + 0.02) * 1e9)
         assert line.threads[0].is_alive()
         proxy.heal()
         holder.releasing.result()
@@ -149,32 +153,34 @@ def test_its_time_ends_while_it_is_handed_the_lock(engine_kind: str, valkey: Loc
         nothing_left([valkey])
 
 
-def test_the_releaser_is_interrupted_while_the_answer_is_awaited(engine_kind: str, valkey: LocalNode) -> None:
-    """The waiter acquires the lock all the same, and the release can be repeated."""
+def test_waiter_gets_the_lock_if_the_releaser_is_interrupted_before_the_reply(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    """The interrupted release can also be retried."""
     with FaultProxy(valkey) as proxy:
 
-        def make(**options: Any) -> AnyLock:
+        def make_lock(**options: Any) -> AnyLock:
             return redbolt.Lock(
-                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG, **options
+                proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make)
-        lock = make()
+        line = Waiters(make_lock)
+        lock = make_lock()
         lock.acquire()
         assert lock.lease is not None
         old = lock.lease.token
         line.join_all(range(2))
         proxy.hold("down")
 
-        def strike() -> None:
+        def interrupt_when_ready() -> None:
             eventually(lambda: token_on(valkey) != old)
-            hit()
+            send_interrupt()
 
-        with signals() as hit:
-            striking = InBackground(strike)
+        with main_thread_interrupter() as send_interrupt:
+            interrupter = InBackground(interrupt_when_ready)
             with pytest.raises(Interrupted):
                 lock.release()
-        striking.result()
+        interrupter.result()
         assert not lock.held
         proxy.heal()
         lock.release()
@@ -183,34 +189,36 @@ def test_the_releaser_is_interrupted_while_the_answer_is_awaited(engine_kind: st
         nothing_left([valkey])
 
 
-def some(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
-    """A random sample of the places in ``seen``: some outside the pure engine, and some in it."""
+def sample_points(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
+    """Sample the interrupt points in ``seen``, both outside and inside the pure engine."""
     pure = [at for at in seen if "_pure" in at[0].co_filename]
     others = [at for at in seen if "_pure" not in at[0].co_filename]
     assert len(others) > 20
     return random.sample(others, min(outside, len(others))) + random.sample(pure, min(inside, len(pure)))
 
 
-@pytest.mark.parametrize("longest", ["fixed", "renewed"])
+@pytest.mark.parametrize("lease_kind", ["fixed", "renewed"])
 @pytest.mark.slow
-def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longest: str) -> None:
-    """The waiter acquires the lock all the same, and no key is left."""
+def test_waiter_gets_the_lock_if_the_release_is_interrupted_at_any_instruction(
+    deployment: Deployment, lease_kind: str
+) -> None:
+    """No key is left afterwards."""
 
-    def make(name: str) -> AnyLock:
-        return renewed(deployment, name=name) if longest == "renewed" else deployment.lock(name)
+    def make_lock(name: str) -> AnyLock:
+        return renewing_lock(deployment, name=name) if lease_kind == "renewed" else deployment.lock(name)
 
     def prepare(name: str) -> tuple[AnyLock, Waiters]:
-        lock, line = make(name), Waiters(lambda: make(name))
+        lock, line = make_lock(name), Waiters(lambda: make_lock(name))
         lock.acquire()
         line.join(0)
         return lock, line
 
     for _ in range(2):  # Python 3.12+ traces a function only from its second call on
         lock, line = prepare("first")
-        with Interrupt() as nowhere:
+        with Interrupt() as dry_run:
             lock.release()
         line.end()
-    for at in some(nowhere.seen):
+    for at in sample_points(dry_run.seen):
         kinds: list[type[LockNotOwned]] = []
         lock, line = prepare("name")
         run_with_interrupt(at, lock.release)
@@ -232,62 +240,64 @@ def test_the_releaser_is_interrupted_at_each_place(deployment: Deployment, longe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("longest", ["fixed", "renewed"])
-def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(deployment: Deployment, longest: str) -> None:
+@pytest.mark.parametrize("lease_kind", ["fixed", "renewed"])
+def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(
+    deployment: Deployment, lease_kind: str
+) -> None:
     """The interrupt hits around the time of the hand-off: the lock is released, or the waiter holds it."""
 
-    def make() -> AnyLock:
-        return renewed(deployment) if longest == "renewed" else deployment.lock()
+    def make_lock() -> AnyLock:
+        return renewing_lock(deployment) if lease_kind == "renewed" else deployment.lock()
 
-    queue = make()._wait_queue
+    queue = make_lock()._wait_queue
 
-    def passed_on(at: Any) -> tuple[bool, AnyLock, list[Any]]:
+    def acquire_by_hand_off(at: Any) -> tuple[bool, AnyLock, list[Any]]:
         """Acquire the lock while another thread holds it, which releases it as soon as the caller waits."""
         over = threading.Event()
-        holder = Holder(make())
+        holder = Holder(make_lock())
 
         def release() -> None:
             eventually(lambda: queue.waiters or over.is_set())
             holder.let_go().result()
 
         releasing = InBackground(release)
-        lock = make()
+        lock = make_lock()
         seen: list[Any] = []
-        hit = False
+        was_interrupted = False
         try:
-            with Interrupt(at) as struck:
+            with Interrupt(at) as tracer:
                 lock.acquire()
         except KeyboardInterrupt:
-            hit = True
+            was_interrupted = True
         finally:
-            seen = struck.seen
+            seen = tracer.seen
             over.set()
             releasing.result()
-        return hit, lock, seen
+        return was_interrupted, lock, seen
 
-    places: list[Any] = []
+    points: list[Any] = []
     for _ in range(2):
-        _, lock, places = passed_on(None)
+        _, lock, points = acquire_by_hand_off(None)
         lock.release()
-    for at in some(places):
-        hit, lock, _ = passed_on(at)
-        if hit:
+    for at in sample_points(points):
+        was_interrupted, lock, _ = acquire_by_hand_off(at)
+        if was_interrupted:
             assert lock.lease is None, at
         else:
             lock.release()
         assert not queue.waiters, at
         assert not queue.is_held_in_process(), at
-        other = Waiters(make)
+        other = Waiters(make_lock)
         assert other.join(0, blocking_timeout=2 * SLACK).result() is True, at
     nothing_left(deployment.servers)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["acquire", "release"])
-@pytest.mark.parametrize("longest", ["fixed", "renewed"])
+@pytest.mark.parametrize("lease_kind", ["fixed", "renewed"])
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
-def test_interrupts_at_any_moment_while_others_pass_it_on(
-    engine_kind: str, valkeys: LocalNodes, lock_type: str, longest: str, call: str
+def test_random_interrupts_during_hand_offs_leave_a_consistent_state(
+    engine_kind: str, valkeys: LocalNodes, lock_type: str, lease_kind: str, call: str
 ) -> None:
     urls = [server.url for server in valkeys][: LOCK_TYPES[lock_type]]
     span = 0.002 if call == "acquire" else 0.0004
@@ -297,7 +307,7 @@ def test_interrupts_at_any_moment_while_others_pass_it_on(
         "engine_kind": engine_kind,
         "call": call,
     }
-    arguments["renewed"] = longest == "renewed"
+    arguments["renewed"] = lease_kind == "renewed"
     with program("lines", "interrupted", times=250, span=span * SLACK, **arguments) as process:
         result = json.loads(finish(process, 60))
     assert result["wrong"] == []

@@ -18,7 +18,7 @@ class Caller:
             return function(*arguments)
         return self.runner.run(asyncio.to_thread(function, *arguments))
 
-    def inside(self, lock, body=lambda: None):
+    def run_in_block(self, lock, body=lambda: None):
         async def in_task():
             async with lock:
                 return body()

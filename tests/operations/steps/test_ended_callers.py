@@ -25,12 +25,12 @@ def is_renewed(lease):
     return lease.held and not lease._abandoned
 
 
-def alive(references):
+def count_alive(references):
     gc.collect()
     return sum(reference() is not None for reference in references)
 
 
-def test_a_release_may_outlive_the_task_that_it_is_for(valkey):
+def test_multi_lock_release_completes_after_the_owning_task_has_ended(valkey):
     first, second = (redbolt.asyncio.Lock(valkey.url, f"n{timeout}", timeout) for timeout in (20, 30))
     multi = redbolt.asyncio.MultiLock(first, second)
 
@@ -45,7 +45,7 @@ def test_a_release_may_outlive_the_task_that_it_is_for(valkey):
     assert not raw(valkey, "KEYS", "*")
 
 
-def test_the_lease_of_an_ended_thread_is_still_seen(valkey):
+def test_lock_still_counts_as_held_after_its_thread_exits(valkey):
     lock = redbolt.Lock(valkey.url, "name")
     lease = in_a_thread(lambda: lock.acquire() and lock.lease)
     eventually(lambda: not is_renewed(lease))
@@ -63,7 +63,7 @@ def test_leases_that_are_never_released_do_not_pile_up(valkey, thread_local):
         leases.append(weakref.ref(lock.lease))
         lock.lease.shorten(1)
         raw(valkey, "DEL", "name")
-    assert alive(leases) == 1
+    assert count_alive(leases) == 1
 
 
 def test_the_lost_leases_of_ended_tasks_do_not_pile_up(valkey):
@@ -81,11 +81,11 @@ def test_the_lost_leases_of_ended_tasks_do_not_pile_up(valkey):
             await asyncio.create_task(request())
 
     asyncio.run(main())
-    assert alive(leases) < 100
+    assert count_alive(leases) < 100
 
 
-def test_what_a_block_does_not_release_ends_with_its_thread(valkey):
-    class Kept(redbolt.Lock):
+def test_lease_left_by_an_overridden_release_is_not_renewed_after_thread_exit(valkey):
+    class NeverReleasedLock(redbolt.Lock):
         def release(self):
             pass
 
@@ -93,7 +93,7 @@ def test_what_a_block_does_not_release_ends_with_its_thread(valkey):
         with lock:
             return lock.lease
 
-    lock = Kept(valkey.url, "name")
+    lock = NeverReleasedLock(valkey.url, "name")
     lease = in_a_thread(request)
     eventually(lambda: not is_renewed(lease))
 
@@ -129,7 +129,7 @@ def test_a_late_release_of_a_multi_lock_leaves_the_next_holder_alone(valkey):
     assert raw(valkey, "EXISTS", "a", "b") == 2
 
 
-def test_a_function_that_runs_again_has_its_lease(valkey):
+def test_lock_is_held_when_an_update_function_is_retried(valkey):
     lock, held = redbolt.Lock(valkey.url, "name"), []
 
     def sell(tx):

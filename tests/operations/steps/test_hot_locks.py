@@ -1,4 +1,4 @@
-"""The blocks of a thread that has waited behind other processes."""
+"""``with`` blocks on a hot lock, entered after waiting behind other processes."""
 
 import threading
 
@@ -14,8 +14,8 @@ from tests.support.python_calls import python_calls
 from tests.support.requests import InBackground
 
 
-class Rival:
-    """Another process, played by hand: it holds the lock, and is the first in its queue."""
+class Contender:
+    """Simulates another process that holds the lock and is first in its queue."""
 
     def __init__(self, server, name, engine=None):
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
@@ -35,56 +35,58 @@ class Rival:
 
         return InBackground(release)
 
-    def nothing_is_left(self):
+    def expect_no_keys(self):
         eventually(lambda: not raw(self.server, "EXISTS", self.name, *self.keys))
 
 
 @pytest.fixture
-def rival(valkey, request, monkeypatch):
-    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)  # it stays hot on a slow machine
-    return Rival(valkey, request.node.name)
+def contender(valkey, request, monkeypatch):
+    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)  # stay hot even on a slow machine
+    return Contender(valkey, request.node.name)
 
 
-def test_it_has_a_full_lease(valkey, rival):
-    rival.release_when_waited_for()
-    with redbolt.Lock(valkey.url, rival.name) as lock:
+def test_hot_lock_is_granted_with_a_full_lease(valkey, contender):
+    contender.release_when_waited_for()
+    with redbolt.Lock(valkey.url, contender.name) as lock:
         assert lock.left() > 15
-        assert raw(valkey, "PTTL", rival.name) > 15_000
-    rival.nothing_is_left()
+        assert raw(valkey, "PTTL", contender.name) > 15_000
+    contender.expect_no_keys()
 
 
 @pytest.mark.parametrize("engine_kind", ["native"])
-def test_the_python_calls_of_a_turn(valkey, rival, engine_kind, monkeypatch):
-    """A worker wakes with cold caches, so each call counts several times."""
-    # Of the clusters of earlier tests.
+def test_contended_acquire_and_release_stay_within_the_python_call_budget(
+    valkey, contender, engine_kind, monkeypatch
+):
+    """A worker wakes with cold CPU caches, so each call costs several times more than usual."""
+    # Forget the clusters of earlier tests.
     monkeypatch.setattr("redbolt._operations.contended_fast_path.aliases", {})
     counts = []
     url = valkey.url
-    for _ in range(4):  # the first one connects
-        Rival(valkey, rival.name, engine_kind).release_when_waited_for()
-        with python_calls() as names, redbolt.Lock(url, rival.name, engine=engine_kind):
-            raw(url, "ZADD", rival.keys[0], 2**60, "next")
-        raw(valkey, "DEL", *rival.keys)
+    for _ in range(4):  # the first iteration connects
+        Contender(valkey, contender.name, engine_kind).release_when_waited_for()
+        with python_calls() as names, redbolt.Lock(url, contender.name, engine=engine_kind):
+            raw(url, "ZADD", contender.keys[0], 2**60, "next")
+        raw(valkey, "DEL", *contender.keys)
         assert "Ticket.leave" in names
         counts.append(len(names) - names.count("_BoundExit.__self__"))  # only Python 3.14 needs that
     assert min(counts) <= 49, " ".join(names)
 
 
 @pytest.mark.parametrize("writes", [True, False])
-def test_a_transaction(valkey, rival, writes):
+def test_transaction_on_a_hot_lock_commits_and_leaves_the_queue(valkey, contender, writes):
     raw(valkey, "SET", "stock", 5)
-    rival.release_when_waited_for()
-    lock = redbolt.Lock(valkey.url, rival.name)
+    contender.release_when_waited_for()
+    lock = redbolt.Lock(valkey.url, contender.name)
     with lock.transaction("stock") as tx:
         if writes:
             tx["stock"] = int(tx["stock"]) - 1
     assert raw(valkey, "GET", "stock") == (b"4" if writes else b"5")
-    rival.nothing_is_left()
+    contender.expect_no_keys()
 
 
-def test_transactions_share_their_checked_keys_only_if_those_are_the_same(valkey, rival):
+def test_transactions_share_cached_commands_only_for_identical_keys(valkey, contender):
     def commands(*keys):
-        return redbolt.Lock(valkey.url, rival.name).transaction(*keys)._call.commands
+        return redbolt.Lock(valkey.url, contender.name).transaction(*keys)._call.commands
 
     stock = commands("stock")
     assert commands("stock") is stock
@@ -92,33 +94,36 @@ def test_transactions_share_their_checked_keys_only_if_those_are_the_same(valkey
     assert commands(redbolt.Field("stock", 1)) != commands(redbolt.Field("stock", 1.0))
 
 
-def test_another_thread_waits_for_it(valkey, rival):
+def test_second_thread_waits_for_the_holder_of_a_hot_lock(valkey, contender):
     entered = threading.Event()
 
     def follow():
-        with redbolt.Lock(valkey.url, rival.name):
+        with redbolt.Lock(valkey.url, contender.name):
             entered.set()
 
-    rival.release_when_waited_for()
-    with redbolt.Lock(valkey.url, rival.name) as lock:
+    contender.release_when_waited_for()
+    with redbolt.Lock(valkey.url, contender.name) as lock:
         queue = lock._wait_queue
         following = InBackground(follow)
         eventually(lambda: queue.waiters)
         assert lock.held
         assert not entered.is_set()
     following.result()
-    rival.nothing_is_left()
+    contender.expect_no_keys()
 
 
-def test_its_loss_is_reported(valkey, rival):
-    rival.release_when_waited_for()
-    with pytest.raises(LockLost), redbolt.Lock(valkey.url, rival.name):
-        raw(valkey, "DEL", rival.name)
-    rival.nothing_is_left()
+def test_loss_of_a_hot_lock_raises_lock_lost(valkey, contender):
+    contender.release_when_waited_for()
+    with pytest.raises(LockLost), redbolt.Lock(valkey.url, contender.name):
+        raw(valkey, "DEL", contender.name)
+    contender.expect_no_keys()
 
 
-def test_its_time_is_limited(valkey, rival):
+def test_wait_for_a_hot_lock_times_out_and_leaves_the_queue(valkey, contender):
     for block in (lambda lock: lock, lambda lock: lock.transaction("stock")):
-        with pytest.raises(LockTimeout), block(redbolt.Lock(valkey.url, rival.name, blocking_timeout=0.05)):
+        with (
+            pytest.raises(LockTimeout),
+            block(redbolt.Lock(valkey.url, contender.name, blocking_timeout=0.05)),
+        ):
             raise AssertionError("the block does not begin")
-    eventually(lambda: raw(valkey, "ZRANGE", rival.keys[0], 0, -1) == [b"rival"])
+    eventually(lambda: raw(valkey, "ZRANGE", contender.keys[0], 0, -1) == [b"rival"])

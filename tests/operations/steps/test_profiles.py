@@ -1,4 +1,4 @@
-"""A lock object for each use: shared profiles neither go stale nor pile up."""
+"""With a new lock object for each use, shared profiles neither go stale nor accumulate."""
 
 import copy
 import gc
@@ -51,7 +51,7 @@ def test_the_engine_variable_applies_to_the_next_lock(valkey, monkeypatch):
         assert redbolt.Lock(valkey.url, "name").engine_choice.name == engine
 
 
-def test_options_are_not_mistaken_for_earlier_ones(valkey):
+def test_cached_profile_is_not_reused_for_different_options(valkey):
     for timeout in (2, 2, 1, 1):
         assert redbolt.Lock(valkey.url, "name", timeout).timeout == timeout
     with pytest.raises(TypeError):
@@ -62,25 +62,27 @@ def test_options_are_not_mistaken_for_earlier_ones(valkey):
 def test_changed_attributes_reach_copies_but_not_other_locks(caller, valkey, clone):
     lock = caller.api.Lock(valkey.url, "copied")
     lock.order_id, lock.blocking = 17, False
-    caller.inside(lock)
-    twin, other = clone(lock), caller.api.Lock(valkey.url, "copied")
-    assert caller.inside(twin, lambda: (twin.held, twin.order_id, twin.blocking)) == (True, 17, False)
+    caller.run_in_block(lock)
+    duplicate, other = clone(lock), caller.api.Lock(valkey.url, "copied")
+    assert caller.run_in_block(
+        duplicate, lambda: (duplicate.held, duplicate.order_id, duplicate.blocking)
+    ) == (True, 17, False)
     assert (hasattr(other, "order_id"), other.blocking) == (False, True)
 
 
-@pytest.mark.parametrize("listens", [False, True])
-def test_nothing_of_the_caller_is_kept_alive(caller, lock_type, valkey, listens):
+@pytest.mark.parametrize("has_on_lost", [False, True])
+def test_profile_cache_does_not_keep_client_callback_or_lock_alive(caller, lock_type, valkey, has_on_lost):
     def use():
         client, on_lost = redis.Redis.from_url(valkey.url), partial(print)
-        lock = getattr(caller.api, lock_type)(client, "forgotten", on_lost=on_lost if listens else None)
-        caller.inside(lock)
+        lock = getattr(caller.api, lock_type)(client, "forgotten", on_lost=on_lost if has_on_lost else None)
+        caller.run_in_block(lock)
         return [weakref.ref(thing) for thing in (client, client.connection_pool, on_lost, lock)]
 
     references = use()
     eventually(lambda: gc.collect() >= 0 and not any(reference() for reference in references))
 
 
-VARIED = {
+VARYING_ARGUMENTS = {
     "name": lambda url, number: {"client": url},
     "client": lambda url, number: {"client": redis.Redis.from_url(url)},
     "timeout": lambda url, number: {"client": url, "timeout": 30 + number},
@@ -89,14 +91,16 @@ VARIED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("varied", VARIED)
-def test_memory_is_flat(lock_type, valkey, varied, monkeypatch):
+@pytest.mark.parametrize("varied", VARYING_ARGUMENTS)
+def test_memory_does_not_grow_with_distinct_names_clients_or_options(lock_type, valkey, varied, monkeypatch):
     """A leak adds at least one object for each lock."""
     monkeypatch.setattr(profile, "_MAX_PROFILES", 2)
     count, sizes = 400, []
     for batch in range(4):
         for number in range(batch * count, (batch + 1) * count):
-            with getattr(redbolt, lock_type)(name=f"flat:{number}", **VARIED[varied](valkey.url, number)):
+            with getattr(redbolt, lock_type)(
+                name=f"flat:{number}", **VARYING_ARGUMENTS[varied](valkey.url, number)
+            ):
                 pass
         for each in list(lock_registry._registries.values()):
             assert len(each.streaks) <= lock_registry.MAX_STREAKS

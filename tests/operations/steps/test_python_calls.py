@@ -1,4 +1,4 @@
-"""How many Python calls each usual line takes on the native engine, with a new object and name each time."""
+"""Python call budgets of common usages on the native engine, with a new lock object and name each time."""
 
 import asyncio
 from functools import partial
@@ -15,29 +15,29 @@ from tests.support.python_calls import python_calls
 pytestmark = [pytest.mark.every_case, pytest.mark.parametrize("engine_kind", ["native"])]
 
 
-def block(make, *arguments, inside=lambda lock: None, **options):
-    def line(name):
+def with_block(make, *arguments, inside=lambda lock: None, **options):
+    def usage(name):
         with make(*arguments, name, **options) as lock:
             inside(lock)
 
-    return line
+    return usage
 
 
-def calls(client, **how):
-    def line(name):
+def acquire_release(client, **options):
+    def usage(name):
         lock = redbolt.Lock(client, name)
-        assert lock.acquire(**how)
+        assert lock.acquire(**options)
         lock.release()
 
-    return line
+    return usage
 
 
-def beside_a_kept_object(client):
-    with redbolt.Lock(client, "kept") as kept:
-        return lambda name: block(redbolt.Lock, client)(kept.name)
+def with_second_live_object(client):
+    with redbolt.Lock(client, "kept") as live_lock:
+        return lambda name: with_block(redbolt.Lock, client)(live_lock.name)
 
 
-def refused(client):
+def refused_acquire(client):
     client.set("taken", "another holder")
     return lambda name: redbolt.Lock(client, "taken").acquire(blocking=False) and pytest.fail("acquired")
 
@@ -50,49 +50,59 @@ def transaction(client, name):
     return redbolt.Lock(client, name).transaction("stock")
 
 
-def three(servers, name):
+def multi_lock_of_three(servers, name):
     return servers.multi_lock(f"{name}a", f"{name}b", f"{name}c")
 
 
-LINES = {
-    "url": (4, lambda to: block(redbolt.Lock, to.urls[0])),
-    "client": (4, lambda to: block(redbolt.Lock, to.client)),
-    "lock_class": (4, lambda to: block(to.client.lock, lock_class=redbolt.Lock)),
-    "connect": (5, lambda to: block(redbolt.connect(to.client).lock)),
-    "max_hold": (4, lambda to: block(redbolt.Lock, to.client, max_hold=600)),
-    "beside a kept object": (4, lambda to: beside_a_kept_object(to.client)),
-    "RedLock": (4, lambda to: block(redbolt.RedLock, to.urls, node_timeout=5)),
-    "acquire": (5, lambda to: calls(to.client)),
-    "blocking=False": (6, lambda to: calls(to.client, blocking=False)),
-    "blocking_timeout": (10, lambda to: calls(to.client, blocking_timeout=3)),
-    "refused": (11, lambda to: refused(to.client)),
-    "locked": (9, lambda to: redbolt.locked(to.client, "{name}")(lambda name: None)),
-    "skip": (25, lambda to: redbolt.locked(to.client, "{name}", busy="skip")(lambda name: None)),
-    "on_lost": (25, lambda to: block(redbolt.Lock, to.client, on_lost=print)),
-    "lost": (25, lambda to: block(redbolt.Lock, to.client, inside=lambda lock: lock.lost.is_set())),
-    "lease": (25, lambda to: block(redbolt.Lock, to.client, inside=lambda lock: lock.lease.left())),
-    "fence": (25, lambda to: block(redbolt.Lock, to.client, fence=True, inside=lambda lock: lock.fence)),
-    "ReentrantLock": (15, lambda to: block(redbolt.ReentrantLock, to.client)),
-    "FairLock": (15, lambda to: block(redbolt.FairLock, to.client)),
-    "Semaphore": (25, lambda to: block(redbolt.Semaphore, to.client, permits=2)),
-    "transaction": (43, lambda to: block(transaction, to.client, inside=sell)),
-    "update": (44, lambda to: lambda name: redbolt.Lock(to.client, name).update(sell, "stock")),
-    "MultiLock": (30, lambda to: block(three, redbolt.connect(to.client))),
+USAGES = {
+    "url": (4, lambda target: with_block(redbolt.Lock, target.urls[0])),
+    "client": (4, lambda target: with_block(redbolt.Lock, target.client)),
+    "lock_class": (4, lambda target: with_block(target.client.lock, lock_class=redbolt.Lock)),
+    "connect": (5, lambda target: with_block(redbolt.connect(target.client).lock)),
+    "max_hold": (4, lambda target: with_block(redbolt.Lock, target.client, max_hold=600)),
+    "beside a kept object": (4, lambda target: with_second_live_object(target.client)),
+    "RedLock": (4, lambda target: with_block(redbolt.RedLock, target.urls, node_timeout=5)),
+    "acquire": (5, lambda target: acquire_release(target.client)),
+    "blocking=False": (6, lambda target: acquire_release(target.client, blocking=False)),
+    "blocking_timeout": (10, lambda target: acquire_release(target.client, blocking_timeout=3)),
+    "refused": (11, lambda target: refused_acquire(target.client)),
+    "locked": (9, lambda target: redbolt.locked(target.client, "{name}")(lambda name: None)),
+    "skip": (25, lambda target: redbolt.locked(target.client, "{name}", busy="skip")(lambda name: None)),
+    "on_lost": (25, lambda target: with_block(redbolt.Lock, target.client, on_lost=print)),
+    "lost": (
+        25,
+        lambda target: with_block(redbolt.Lock, target.client, inside=lambda lock: lock.lost.is_set()),
+    ),
+    "lease": (
+        25,
+        lambda target: with_block(redbolt.Lock, target.client, inside=lambda lock: lock.lease.left()),
+    ),
+    "fence": (
+        25,
+        lambda target: with_block(redbolt.Lock, target.client, fence=True, inside=lambda lock: lock.fence),
+    ),
+    "ReentrantLock": (15, lambda target: with_block(redbolt.ReentrantLock, target.client)),
+    "FairLock": (15, lambda target: with_block(redbolt.FairLock, target.client)),
+    "Semaphore": (25, lambda target: with_block(redbolt.Semaphore, target.client, permits=2)),
+    "transaction": (43, lambda target: with_block(transaction, target.client, inside=sell)),
+    "update": (44, lambda target: lambda name: redbolt.Lock(target.client, name).update(sell, "stock")),
+    "MultiLock": (30, lambda target: with_block(multi_lock_of_three, redbolt.connect(target.client))),
 }
 
 
-@pytest.mark.parametrize("way", LINES)
-def test_a_line_of_a_thread(valkeys, way, monkeypatch):
-    monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)  # by an earlier test
-    most, make = LINES[way]
+@pytest.mark.parametrize("usage_name", USAGES)
+def test_sync_usage_stays_within_its_python_call_budget(valkeys, usage_name, monkeypatch):
+    # An earlier test may have set it.
+    monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)
+    max_calls, make = USAGES[usage_name]
     with redis.Redis.from_url(valkeys[0].url) as client:
-        line, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []
-        for number in range(5):  # the first ones connect, and a finalizer may run in any of them
+        usage, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []
+        for number in range(5):  # the first runs connect, and a finalizer may run in any of them
             with python_calls() as names:
-                line(f"{way}:{number}")
+                usage(f"{usage_name}:{number}")
             counted.append(names)
     fewest = min(counted, key=len)
-    assert 0 < len(fewest) <= most, " ".join(fewest)
+    assert 0 < len(fewest) <= max_calls, " ".join(fewest)
 
 
 async def async_with(lock):
@@ -100,27 +110,27 @@ async def async_with(lock):
         pass
 
 
-async def async_calls(lock, **how):
-    assert await lock.acquire(**how)
+async def async_acquire_release(lock, **options):
+    assert await lock.acquire(**options)
     await lock.release()
 
 
 @pytest.mark.parametrize(
-    ("most", "line"),
-    [(19, async_with), (23, async_calls), (24, partial(async_calls, blocking=False))],
+    ("max_calls", "usage"),
+    [(19, async_with), (23, async_acquire_release), (24, partial(async_acquire_release, blocking=False))],
     ids=["with", "acquire", "blocking=False"],
 )
-def test_a_line_of_a_task(valkey, most, line):
+def test_asyncio_usage_stays_within_its_python_call_budget(valkey, max_calls, usage):
     url = valkey.url
 
     async def count(name):
         with python_calls() as names:
-            await line(redbolt.asyncio.Lock(url, name))
+            await usage(redbolt.asyncio.Lock(url, name))
         return names
 
     async def fewest_of_several():
-        return min([await count(f"task {line}:{number}") for number in range(8)], key=len)
+        return min([await count(f"task {usage}:{number}") for number in range(8)], key=len)
 
     fewest = asyncio.run(fewest_of_several())
-    assert 0 < len(fewest) <= most, " ".join(fewest)
+    assert 0 < len(fewest) <= max_calls, " ".join(fewest)
     assert not raw(valkey, "KEYS", "*")

@@ -31,7 +31,7 @@ LOCKS = {
     "read lock": lambda url, name: redbolt.ReadWriteLock(url, name).read,
     "Semaphore": lambda url, name: redbolt.Semaphore(url, name, 2),
 }
-VARYING = {
+VARYING_FIELDS = {
     "value", "fence", "receipt_key", "acquired_ns", "renewal", "_started_ns", "_valid_until_ns", "_votes",
     "_label", "_guards",
 }  # fmt: skip
@@ -52,16 +52,16 @@ def test_the_native_steps_fulfil_the_protocol(valkey, method):
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("method", METHODS)
-def test_a_step_says_that_it_has_a_native_twin(method, engine_kind):
+def test_each_python_step_has_a_comment_naming_its_native_implementation(method, engine_kind):
     assert "# Cython implementation: " in (inspect.getcomments(getattr(python_steps, method)) or "")
 
 
-def test_each_native_twin_is_where_its_comment_says(engine_kind):
+def test_each_native_implementation_exists_where_its_comment_says(engine_kind):
     sources = "".join(path.read_text() for path in (ROOT / "src").rglob("*.py"))
-    twins = re.findall(r"# Cython implementation: `(\w+)` in (\S+)\.$", sources, re.MULTILINE)
+    references = re.findall(r"# Cython implementation: `(\w+)` in (\S+)\.$", sources, re.MULTILINE)
 
-    assert len(twins) == sources.count("# Cython implementation")
-    for name, path in twins:
+    assert len(references) == sources.count("# Cython implementation")
+    for name, path in references:
         assert re.search(rf"def (\S+ )*{name}\(", (ROOT / path).read_text()), (name, path)
 
 
@@ -69,35 +69,35 @@ def test_each_native_twin_is_where_its_comment_says(engine_kind):
 @pytest.mark.parametrize(
     ("name", "pure"), [("LeaseFields", PureLeaseFields), ("BlockFields", PureBlockFields)]
 )
-def test_both_twins_declare_the_same_fields(name, pure, engine_kind):
+def test_cython_and_python_declare_the_same_fields(name, pure, engine_kind):
     declared = inspect.getmembers(getattr(load("native"), name), inspect.isgetsetdescriptor)
 
     assert {field for field, _ in declared} == set(pure.__slots__)
 
 
-def described(instance, names):
+def typed_values(instance, names):
     return {name: (type(value := getattr(instance, name)), value) for name in names}  # since 0 == False
 
 
-def test_both_twins_give_a_lease_the_same_defaults(engine_kind):
+def test_cython_and_python_give_a_lease_the_same_defaults(engine_kind):
     native, pure = load("native").LeaseFields(), PureLeaseFields()
 
     native._set_defaults()
     pure._set_defaults()
 
-    assert described(native, LEASE_FIELDS) == described(pure, LEASE_FIELDS)
+    assert typed_values(native, LEASE_FIELDS) == typed_values(pure, LEASE_FIELDS)
 
 
-def test_both_twins_give_a_block_the_same_defaults(valkey):
+def test_cython_and_python_give_a_block_the_same_defaults(valkey):
     lock = redbolt.Lock(valkey.url, "name")
     names = {*PureBlockFields.__slots__} - {"anchor", "lease"}
 
     (native, _), (pure, _) = lock._lock_steps.new_block(lock), python_steps.new_block(lock)
 
-    assert described(native, names) == described(pure, names)
+    assert typed_values(native, names) == typed_values(pure, names)
 
 
-def test_no_class_has_a_field_that_the_core_does_not_know(engine_kind):
+def test_lease_and_block_classes_add_no_slots_unknown_to_cython(engine_kind):
     assert (redbolt.Lease.__slots__, StoredLease.__slots__, Block.__slots__) == (("__weakref__",), (), ())
 
 
@@ -117,7 +117,7 @@ def test_a_copy_of_a_lease_has_the_fields_that_the_core_declares(duplicate, engi
     assert fields(duplicate(lease)) == fields(lease)
 
 
-def test_the_native_steps_refuse_what_is_no_lease(valkey):
+def test_native_steps_reject_objects_that_are_not_leases(valkey):
     steps = redbolt.Lock(valkey.url, "name")._lock_steps
 
     with pytest.raises(AttributeError):
@@ -128,7 +128,10 @@ def test_the_native_steps_refuse_what_is_no_lease(valkey):
 
 def fields(lease):
     values = {name: getattr(lease, name) for name in LEASE_FIELDS}
-    return {name: (type(value), bool(value)) if name in VARYING else value for name, value in values.items()}
+    return {
+        name: (type(value), bool(value)) if name in VARYING_FIELDS else value
+        for name, value in values.items()
+    }
 
 
 def states(steps, lock, belongs_to_block):
@@ -144,8 +147,8 @@ def states(steps, lock, belongs_to_block):
 
 @pytest.mark.parametrize("belongs_to_block", [False, True])
 @pytest.mark.parametrize("kind", LOCKS)
-def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, belongs_to_block):
-    lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # after the turns of earlier tests it might yield
+def test_cython_and_python_steps_leave_a_lease_in_the_same_state(valkey, kind, belongs_to_block):
+    lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # a name that earlier tests have used might yield
 
     native = list(states(lock._lock_steps, lock, belongs_to_block))
 
@@ -153,8 +156,8 @@ def test_both_twins_leave_the_same_fields_in_a_lease(valkey, kind, belongs_to_bl
 
 
 @pytest.mark.parametrize("lengths", [[], [0], [9, 10, 99, 100, 255, 256], [100_000], [1] * 300])
-def test_both_twins_pack_the_same_bytes(valkey, lengths):
+def test_cython_and_python_pack_arguments_identically(valkey, lengths):
     native = redbolt.Lock(valkey.url, "name")._lock_steps
-    words = [(b"\r\n\0\xff" * length)[:length] for length in lengths]
+    arguments = [(b"\r\n\0\xff" * length)[:length] for length in lengths]
 
-    assert native.pack_arguments(words) == python_steps.pack_arguments(words)
+    assert native.pack_arguments(arguments) == python_steps.pack_arguments(arguments)

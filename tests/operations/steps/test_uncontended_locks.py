@@ -1,4 +1,4 @@
-"""The two steps on a lock that is free, in Python and in their native twin."""
+"""The acquire and release steps of an uncontended lock, in Python and in Cython."""
 
 import asyncio
 import contextvars
@@ -30,34 +30,34 @@ def name(request):
     return request.node.name
 
 
-def nothing_is_left(node, name):
+def expect_no_keys(node, name):
     eventually(lambda: not [key for key in raw(node, "KEYS", "*") if key.startswith(name.encode())])
 
 
-def test_held_and_left(caller, lock_type, valkey, name):
+def test_held_and_left_reflect_the_lease_only_inside_the_block(caller, lock_type, valkey, name):
     lock = getattr(caller.api, lock_type)(valkey.url, name)
-    held, left = caller.inside(lock, lambda: (lock.held, lock.left()))
+    held, left = caller.run_in_block(lock, lambda: (lock.held, lock.left()))
     assert held
     assert 15 < left < 30
     assert (lock.held, lock.left()) == (False, 0)
-    nothing_is_left(valkey, name)
+    expect_no_keys(valkey, name)
 
 
-def test_another_thread_does_not_hold_it_even_in_a_copy_of_the_context(caller, valkey, name):
+def test_other_thread_does_not_hold_the_lock_even_with_a_copied_context(caller, valkey, name):
     lock = caller.api.Lock(valkey.url, name)
 
     def elsewhere():
         return InBackground(partial(contextvars.copy_context().run, lambda: lock.held)).result()
 
-    assert caller.inside(lock, lambda: (elsewhere(), lock.held)) == (False, True)
+    assert caller.run_in_block(lock, lambda: (elsewhere(), lock.held)) == (False, True)
 
 
-def test_another_request_in_the_same_thread_does_not_hold_it(valkey, name):
+def test_other_context_in_the_same_thread_does_not_hold_the_lock(valkey, name):
     with redbolt.Lock(valkey.url, name) as lock:
         assert not contextvars.Context().run(lambda: lock.held)
 
 
-def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock):
+def test_uncontended_lease_is_renewed(caller, lock_type, valkey, name, clock):
     lock = getattr(caller.api, lock_type)(valkey.url, name)
 
     def body():
@@ -65,13 +65,13 @@ def test_the_lease_is_renewed(caller, lock_type, valkey, name, clock):
         clock(11)
         eventually(lambda: raw(valkey, "PTTL", name) > 15_000)
 
-    caller.inside(lock, body)
-    nothing_is_left(valkey, name)
+    caller.run_in_block(lock, body)
+    expect_no_keys(valkey, name)
 
 
-def test_a_replaced_key_is_reported_and_stays(caller, valkey, name):
+def test_replaced_key_raises_lock_lost_and_is_not_deleted(caller, valkey, name):
     with pytest.raises(LockLost):
-        caller.inside(caller.api.Lock(valkey.url, name), lambda: raw(valkey, "SET", name, "theirs"))
+        caller.run_in_block(caller.api.Lock(valkey.url, name), lambda: raw(valkey, "SET", name, "theirs"))
     assert raw(valkey, "GET", name) == b"theirs"
 
 
@@ -79,36 +79,38 @@ def test_a_replaced_key_is_reported_and_stays(caller, valkey, name):
 @pytest.mark.parametrize("timeout", [None, 30])
 def test_an_expired_lease_is_reported_although_the_key_is_there(caller, valkey, name, clock, timeout):
     with pytest.raises(LockLost):
-        caller.inside(caller.api.Lock(valkey.url, name, timeout), lambda: clock(31))
-    nothing_is_left(valkey, name)
+        caller.run_in_block(caller.api.Lock(valkey.url, name, timeout), lambda: clock(31))
+    expect_no_keys(valkey, name)
 
 
 @pytest.mark.parametrize("timeout", [None, 30])
 def test_an_expired_lease_is_not_held(caller, valkey, name, clock, timeout):
     lock = caller.api.Lock(valkey.url, name, timeout, raise_on_release_error=False)
-    assert caller.inside(lock, lambda: (clock(31), lock.held))[1] is False
+    assert caller.run_in_block(lock, lambda: (clock(31), lock.held))[1] is False
 
 
-def test_a_release_whose_reply_is_lost_can_be_repeated(lock_type, valkey, name):
+def test_release_with_a_lost_reply_can_be_retried(lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
         with pytest.raises(ReleaseUnconfirmed), getattr(redbolt, lock_type)(proxy.url, name) as lock:
             proxy.drop_reply(then="reset")
         assert not lock.held
         lock.release()
-        nothing_is_left(valkey, name)
+        expect_no_keys(valkey, name)
 
 
 @pytest.mark.timing
 def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
         with pytest.raises(ReleaseUnconfirmed):
-            caller.inside(getattr(caller.api, lock_type)(proxy.url, name, node_timeout=0.2), proxy.hold)
+            caller.run_in_block(getattr(caller.api, lock_type)(proxy.url, name, node_timeout=0.2), proxy.hold)
         proxy.heal()
-        caller.wait(nothing_is_left, valkey, name)
+        caller.wait(expect_no_keys, valkey, name)
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["own objects", "one object"])
-def test_other_callers_race_with_the_beginning_and_the_end(caller, lock_type, valkey, name, shared):
+def test_mutual_exclusion_holds_when_callers_race_with_block_entry_and_exit(
+    caller, lock_type, valkey, name, shared
+):
     locks = [
         getattr(caller.api, lock_type)(valkey.url, f"{name}:{i}", blocking_timeout=20) for i in range(100)
     ]
@@ -124,9 +126,9 @@ def test_other_callers_race_with_the_beginning_and_the_end(caller, lock_type, va
             if not shared or type(lock) is not getattr(caller.api, lock_type):
                 lock = getattr(caller.api, lock_type)(valkey.url, lock.name, blocking_timeout=20)
             start.wait()
-            caller.inside(lock, body)
+            caller.run_in_block(lock, body)
 
-    def look():
+    def read_lease():
         for lock in locks:
             start.wait()
             time.sleep(0)
@@ -136,13 +138,13 @@ def test_other_callers_race_with_the_beginning_and_the_end(caller, lock_type, va
     sys.setswitchinterval(1e-6)
     try:
         with ThreadPoolExecutor(2) as pool:
-            others = pool.submit(compete, type(caller)(None)), pool.submit(look)
+            others = pool.submit(compete, type(caller)(None)), pool.submit(read_lease)
             compete(caller)
             for other in others:
                 other.result()
     finally:
         sys.setswitchinterval(interval)
-    nothing_is_left(valkey, name)
+    expect_no_keys(valkey, name)
 
 
 def test_a_reentrant_lock_is_entered_again_through_another_object(valkey, name):
@@ -150,18 +152,18 @@ def test_a_reentrant_lock_is_entered_again_through_another_object(valkey, name):
         with redbolt.ReentrantLock(valkey.url, name, blocking=False):
             pass
         assert raw(valkey, "EXISTS", name)
-    nothing_is_left(valkey, name)
+    expect_no_keys(valkey, name)
 
 
 def test_a_reentrant_hold_outlives_its_lock_object(valkey, name):
     redbolt.ReentrantLock(valkey.url, name).__enter__()
     redbolt.ReentrantLock(valkey.url, name).__exit__(None, None, None)
-    nothing_is_left(valkey, name)
+    expect_no_keys(valkey, name)
 
 
 @pytest.mark.parametrize("step", ["enter", "exit"])
-def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
-    def prepared(number):
+def test_block_entry_or_exit_interrupted_at_any_instruction_leaves_no_key(lock_type, valkey, name, step):
+    def prepare(number):
         lock = getattr(redbolt, lock_type)(valkey.url, f"{name}:{number}")
         if step == "enter":
             return lock, lock.__enter__
@@ -169,15 +171,15 @@ def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
         return lock, partial(lock.__exit__, None, None, None)
 
     for number in (-2, -1):  # Python 3.12+ traces opcodes from the second call of a function on
-        lock, verb = prepared(number)
-        with Interrupt() as nowhere:
-            verb()
+        lock, operation = prepare(number)
+        with Interrupt() as dry_run:
+            operation()
         if step != "exit":
             lock.__exit__(None, None, None)
-    assert nowhere.seen
-    for number, at in enumerate(nowhere.seen):
-        lock, verb = prepared(number)
-        was_interrupted = run_with_interrupt(at, verb)
+    assert dry_run.seen
+    for number, at in enumerate(dry_run.seen):
+        lock, operation = prepare(number)
+        was_interrupted = run_with_interrupt(at, operation)
         if step == "exit":
             with suppress(LockNotOwned):
                 lock.release()
@@ -185,14 +187,14 @@ def test_an_interrupt_at_each_place(lock_type, valkey, name, step):
             assert lock.held, at
             lock.__exit__(None, None, None)
         assert lock.lease is None, at
-    nothing_is_left(valkey, name)
+    expect_no_keys(valkey, name)
 
 
 @pytest.mark.parametrize("step", ["enter", "body", "exit"])
-def test_a_cancelled_task_leaves_nothing(lock_type, valkey, name, step):
+def test_task_cancelled_in_a_with_block_leaves_no_key(lock_type, valkey, name, step):
     async def work(key, at):
-        def reach(deployment):
-            if deployment == at:
+        def reach(phase):
+            if phase == at:
                 asyncio.current_task().cancel()
 
         reach("enter")
@@ -206,16 +208,18 @@ def test_a_cancelled_task_leaves_nothing(lock_type, valkey, name, step):
         with pytest.raises(asyncio.CancelledError):
             await asyncio.create_task(work(name, step))
         await work("last", None)  # its replies follow those of the cancelled request
-        await asyncio.to_thread(nothing_is_left, valkey, name)
+        await asyncio.to_thread(expect_no_keys, valkey, name)
 
     asyncio.run(main())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["fork", "greenlets"])
-def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monkeypatch):
+def test_forked_child_or_other_greenlet_neither_holds_nor_releases_the_lock(
+    lock_type, valkey, scenario, monkeypatch
+):
     if scenario == "greenlets":
-        monkeypatch.delenv("REDBOLT_ENGINE")  # the patch makes new locks change engines
+        monkeypatch.delenv("REDBOLT_ENGINE")  # monkey-patching makes new locks switch engines
     with program(
         "open_blocks", scenario, ["-Wignore::DeprecationWarning"], url=valkey.url, lock_type=lock_type
     ) as process:
@@ -223,12 +227,12 @@ def test_only_the_caller_holds_and_releases_it(lock_type, valkey, scenario, monk
             "other holds": False,
             "owned": True,
         }
-    nothing_is_left(valkey, "name")
+    expect_no_keys(valkey, "name")
 
 
 @pytest.mark.parametrize("method", ["acquire", "release"])
 @pytest.mark.parametrize("where", ["class", "object"])
-def test_a_block_calls_a_method_that_is_replaced_later(valkey, name, method, where):
+def test_with_block_calls_acquire_or_release_patched_after_first_use(valkey, name, method, where):
     class Derived(redbolt.Lock):
         pass
 
@@ -240,25 +244,25 @@ def test_a_block_calls_a_method_that_is_replaced_later(valkey, name, method, whe
     spy.assert_called_once_with()
 
 
-def test_the_holder_is_named(caller, valkey, name):
-    holder = caller.inside(caller.api.Lock(valkey.url, name), redbolt.Lock(valkey.url, name).holder)
+def test_holder_of_an_uncontended_lock_has_pid_call_site_and_caller(caller, valkey, name):
+    holder = caller.run_in_block(caller.api.Lock(valkey.url, name), redbolt.Lock(valkey.url, name).holder)
     assert holder.pid == os.getpid()
     assert holder.place.startswith("conftest.py:")
     assert holder.caller.startswith("Task-" if caller.runner else "MainThread")
 
 
-def test_a_lock_is_not_copied_inside_its_block(caller, valkey, name):
+def test_copying_a_lock_inside_its_block_raises_type_error(caller, valkey, name):
     lock = caller.api.Lock(valkey.url, name)
     with pytest.raises(TypeError, match="is held"):
-        caller.inside(lock, lambda: copy.copy(lock))
-    nothing_is_left(valkey, name)
+        caller.run_in_block(lock, lambda: copy.copy(lock))
+    expect_no_keys(valkey, name)
 
 
-def test_the_label_follows_the_line_and_the_name_of_the_thread(valkey, engine_kind, monkeypatch):
+def test_token_label_tracks_the_call_site_and_thread_name(valkey, engine_kind, monkeypatch):
     def label(lock):
         return lock.lease.token.split(b":")[-3:]
 
-    # More places than the native engine remembers.
+    # Use more call sites than the native engine caches.
     code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")
     make = partial(redbolt.Lock, valkey.url, "labelled", engine=engine_kind)
     for name in ("before", "after"):
