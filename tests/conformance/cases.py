@@ -13,20 +13,22 @@ CALLERS = ("threads", "tasks")
 
 
 def variants_on(deployment, number, callers=CALLERS):
-    """The engines and callers for some servers. Where they take turns, ``number`` picks one pair."""
-    variants = list(product(KINDS if "redis" in deployment.offers else KINDS[:1], callers))
-    if "sampled" in deployment.offers and not os.environ.get("REDBOLT_EVERY_VARIANT"):
+    """Return a deployment's (engine, callers) pairs. For a sampled deployment, ``number`` picks one pair."""
+    variants = list(product(KINDS if "redis" in deployment.capabilities else KINDS[:1], callers))
+    if "sampled" in deployment.capabilities and not os.environ.get("REDBOLT_EVERY_VARIANT"):
         return [variants[number % len(variants)]]
     return variants
 
 
-def cases(name, needs, fits, features, lacks, kinds_of_callers):
-    """A quick run has each common rule for each type; the engine and the kind of caller take turns. Of a rule
-    for a feature it has one case for each engine, as of any other test. The gate has each rule for each type
-    on the databases and on ZooKeeper, and the CPU-heavy memory rules for each type.
+def cases(name, needs, applies_to, features, lacks, kinds_of_callers):
+    """Yield a rule's test cases, with the markers that select them.
+
+    A quick run checks each common rule for each type, rotating through the engines and kinds of caller. A
+    rule for a feature gets one case for each engine, like any other test. The gate adds each rule for each
+    type on the databases and on ZooKeeper, and the CPU-heavy memory rules for each type.
     """
     for deployment, (number, lock_type) in product(DEPLOYMENTS, enumerate(TYPES)):
-        if not ({lock_type.needs, needs} <= deployment.offers and fits(lock_type)):
+        if not ({lock_type.needs, needs} <= deployment.capabilities and applies_to(lock_type)):
             continue
         offered = deployment.features(lock_type)
         if not offered.issuperset(features) or offered.intersection(lacks):
@@ -34,12 +36,12 @@ def cases(name, needs, fits, features, lacks, kinds_of_callers):
         variants = variants_on(deployment, number + len(name), kinds_of_callers)
         for engine, callers in variants:
             markers = [getattr(pytest.mark, marker) for marker in deployment.markers]
-            is_its_turn = (engine, callers) == variants[(number + len(name)) % len(variants)]
-            if is_its_turn and not (markers or features or lacks):
+            is_sampled_variant = (engine, callers) == variants[(number + len(name)) % len(variants)]
+            if is_sampled_variant and not (markers or features or lacks):
                 markers.append(
                     pytest.mark.every_case if needs != "flat memory" else pytest.mark.gate(whole=True)
                 )
-            if is_its_turn and "redis" not in deployment.offers:
+            if is_sampled_variant and "redis" not in deployment.capabilities:
                 markers += [pytest.mark.gate, pytest.mark.every_case]
             yield pytest.param(
                 engine,
@@ -49,10 +51,10 @@ def cases(name, needs, fits, features, lacks, kinds_of_callers):
             )
 
 
-def rule(needs="locks", fits=lambda lock_type: True, *, features=(), lacks=(), callers=CALLERS):
-    """Decorator: run a test on the servers that offer ``needs``, for each type that it ``fits``, and that
-    has all ``features`` there and none of ``lacks``.
+def rule(needs="locks", applies_to=lambda lock_type: True, *, features=(), lacks=(), callers=CALLERS):
+    """Parametrize a test over the deployments that have the capability ``needs``, and over the lock types
+    that pass ``applies_to`` and have all ``features`` there and none of ``lacks``.
     """
     return lambda test: pytest.mark.parametrize(
-        ("engine_kind", "case"), list(cases(test.__name__, needs, fits, features, lacks, callers))
+        ("engine_kind", "case"), list(cases(test.__name__, needs, applies_to, features, lacks, callers))
     )(test)

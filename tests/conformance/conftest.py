@@ -1,11 +1,11 @@
-"""The scene in which a rule is checked."""
+"""Fixtures for the servers and the scenario in which a rule is checked."""
 
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
 
-from tests.conformance.scene import Scene
+from tests.conformance.scenario import Scenario
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
@@ -20,16 +20,16 @@ def twemproxy_shards(request, valkeys):
 def servers(request, engine_kind, case, monkeypatch):
     deployment = case[0]
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    with closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as made:
-        yield made
+    with closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as instance:
+        yield instance
 
 
 @pytest.fixture
-def scene(servers, case):
+def scenario(servers, case):
     deployment, lock_type, callers = case
     lock_type = replace(lock_type, features=deployment.features(lock_type))
-    with closing(Scene(lock_type, servers, deployment.offers, callers)) as made:
-        yield made
+    with closing(Scenario(lock_type, servers, deployment.capabilities, callers)) as instance:
+        yield instance
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 import redbolt
 import redbolt.compat.redis_py
 
-WATCHED = frozenset({"on_lost", "max_hold"})
-RENEWED = WATCHED | {"extend", "renewal"}
-SINGLE = RENEWED | {"guard", "hand_over"}
-REENTRANT = SINGLE | {"re-entry"}
+LOSS_FEATURES = frozenset({"on_lost", "max_hold"})
+RENEWAL_FEATURES = LOSS_FEATURES | {"extend", "renewal"}
+SINGLE_LOCK_FEATURES = RENEWAL_FEATURES | {"guard", "hand_over"}
+REENTRANT_FEATURES = SINGLE_LOCK_FEATURES | {"re-entry"}
 FENCE_OPTION = frozenset({"fence", "fence=True"})
 
 
@@ -25,9 +25,10 @@ class LockType:
             and "fence". "fence=True": the fence needs that option. "renewal": its default lease is renewed.
         block: gives the context manager of a lock object, if that is not the object itself.
         holders: how many may hold it at once; None for any number.
-        rival: the type that it excludes, if that is not its own.
+        contender_type: the type that it excludes, if that is not its own.
         leased: whether it has a holder, and so can be lost.
-        permanent: how many keys without a time to live it has while it is held, and afterwards, at most.
+        max_permanent_keys: how many keys without a time to live it has while it is held, and afterwards, at
+            most.
         kind: the name of its class, if that is not its own.
     """
 
@@ -35,12 +36,12 @@ class LockType:
     make: Callable | None = None
     arguments: dict = field(default_factory=dict)
     needs: str = "locks"
-    features: frozenset[str] = SINGLE
+    features: frozenset[str] = SINGLE_LOCK_FEATURES
     block: Callable | None = None
     holders: int | None = 1
-    rival: str | None = None
+    contender_type: str | None = None
     leased: bool = True
-    permanent: tuple[int, int] = (0, 0)
+    max_permanent_keys: tuple[int, int] = (0, 0)
     kind: str = ""
 
     @property
@@ -64,14 +65,14 @@ def lock(api, servers, name, **options):
     return api.Lock(servers.urls[0], name, **options)
 
 
-def side(which):
+def read_write_side(which):
     def make(api, servers, name, **options):
         return getattr(api.ReadWriteLock(servers.urls[0], name, **options), which)
 
     return make
 
 
-def multi(second):
+def multi_lock_with(second):
     return lambda api, servers, name, **options: api.MultiLock(
         lock(api, servers, name, **options), second(api, servers, f"{name}2", **options)
     )
@@ -92,38 +93,55 @@ def compat(api, servers, name, **options):
     return servers.async_client.lock(name, lock_class=redbolt.compat.redis_py.AsyncLock, **options)
 
 
-def unconfirmed(kind, **fields):
+def unconfirmed_type(kind, **fields):
     """A type with ``confirm_release=False``."""
     arguments = {"confirm_release": False}
-    return LockType(f"unconfirmed {kind}", arguments=arguments, kind=kind, rival=kind, **fields)
+    return LockType(f"unconfirmed {kind}", arguments=arguments, kind=kind, contender_type=kind, **fields)
 
 
 TYPES = [
-    LockType("Lock", features=SINGLE | FENCE_OPTION),
-    LockType("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
-    LockType("ReentrantLock", features=REENTRANT),
-    LockType("ReentrantRedLock", needs="quorum", features=REENTRANT),
-    LockType("FairLock", needs="redis", features=REENTRANT),
-    LockType("FencedLock", needs="redis", features=REENTRANT | {"fence"}, permanent=(1, 1)),
-    LockType("read", side("read"), needs="shared", features=REENTRANT, holders=None, rival="write"),
-    LockType("write", side("write"), needs="shared", features=REENTRANT),
-    LockType("Semaphore", arguments={"permits": 2}, needs="shared", holders=2, permanent=(2, 1)),
+    LockType("Lock", features=SINGLE_LOCK_FEATURES | FENCE_OPTION),
+    LockType("RedLock", needs="quorum", features=SINGLE_LOCK_FEATURES | FENCE_OPTION),
+    LockType("ReentrantLock", features=REENTRANT_FEATURES),
+    LockType("ReentrantRedLock", needs="quorum", features=REENTRANT_FEATURES),
+    LockType("FairLock", needs="redis", features=REENTRANT_FEATURES),
+    LockType("FencedLock", needs="redis", features=REENTRANT_FEATURES | {"fence"}, max_permanent_keys=(1, 1)),
     LockType(
-        "PlainSemaphore", plain_semaphore, needs="redis", features=frozenset(), leased=False, permanent=(1, 1)
+        "read",
+        read_write_side("read"),
+        needs="shared",
+        features=REENTRANT_FEATURES,
+        holders=None,
+        contender_type="write",
     ),
-    LockType("MultiLock", multi(lock), features=RENEWED | FENCE_OPTION),
-    LockType("mixed MultiLock", multi(side("write")), needs="shared", features=RENEWED),
-    LockType("compat", compat, needs="redis", features=frozenset({"extend"}), permanent=(1, 0)),
-    LockType("transaction", lock, needs="redis", features=RENEWED | FENCE_OPTION, block=transaction),
-    unconfirmed("Lock", needs="redis", features=SINGLE | FENCE_OPTION),
-    unconfirmed("RedLock", needs="quorum", features=SINGLE | FENCE_OPTION),
-    unconfirmed("ReentrantLock", needs="redis", features=REENTRANT),
+    LockType("write", read_write_side("write"), needs="shared", features=REENTRANT_FEATURES),
+    LockType("Semaphore", arguments={"permits": 2}, needs="shared", holders=2, max_permanent_keys=(2, 1)),
+    LockType(
+        "PlainSemaphore",
+        plain_semaphore,
+        needs="redis",
+        features=frozenset(),
+        leased=False,
+        max_permanent_keys=(1, 1),
+    ),
+    LockType("MultiLock", multi_lock_with(lock), features=RENEWAL_FEATURES | FENCE_OPTION),
+    LockType(
+        "mixed MultiLock",
+        multi_lock_with(read_write_side("write")),
+        needs="shared",
+        features=RENEWAL_FEATURES,
+    ),
+    LockType("compat", compat, needs="redis", features=frozenset({"extend"}), max_permanent_keys=(1, 0)),
+    LockType("transaction", lock, needs="redis", features=RENEWAL_FEATURES | FENCE_OPTION, block=transaction),
+    unconfirmed_type("Lock", needs="redis", features=SINGLE_LOCK_FEATURES | FENCE_OPTION),
+    unconfirmed_type("RedLock", needs="quorum", features=SINGLE_LOCK_FEATURES | FENCE_OPTION),
+    unconfirmed_type("ReentrantLock", needs="redis", features=REENTRANT_FEATURES),
     LockType(
         "local re-entry",
         arguments={"confirm_reentry": False},
         needs="redis",
-        features=REENTRANT,
-        rival="ReentrantLock",
+        features=REENTRANT_FEATURES,
+        contender_type="ReentrantLock",
         kind="ReentrantLock",
     ),
 ]

@@ -21,7 +21,7 @@ from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually
 
 
-def _is_under_way(release):
+def _is_in_flight(release):
     return release.is_unanswered and not release.is_over
 
 
@@ -29,7 +29,7 @@ class RedisServers:
     """The URLs that locks get, and direct access to the ``nodes`` that store their keys."""
 
     threads, tasks = redbolt, redbolt.asyncio
-    notices_loss_after = 11  # seconds: a holder learns of it from its next renewal
+    notices_loss_after = 11  # seconds: the holder's next renewal detects the loss
 
     def __init__(self, nodes, urls=None):
         self.urls = urls or [node.url for node in nodes]
@@ -38,8 +38,8 @@ class RedisServers:
         self.async_client = redis.asyncio.Redis.from_url(nodes[0].url)
 
     def wait_for_writes(self):
-        """Also needed before the clock is moved, which would time out the nodes that have yet to answer."""
-        eventually(lambda: not any(map(_is_under_way, unconfirmed._state.pending.copy())), 60)
+        """Wait for pending writes. Also needed before a clock jump, which would time them out."""
+        eventually(lambda: not any(map(_is_in_flight, unconfirmed._state.pending.copy())), 60)
         wait_for_writes(self._nodes)
 
     def _current_stores(self):
@@ -55,14 +55,14 @@ class RedisServers:
         for store in self._current_stores():
             for key in store.scan_iter(f"*{name}*"):
                 found.append(store.pttl(key) / 1000)
-                if store.type(key) == b"zset":  # the permits of a semaphore, by their ends
+                if store.type(key) == b"zset":  # the permits of a semaphore, scored by expiry time
                     found += [
                         end / 1000 - time.time() for _, end in store.zrange(key, 0, -1, withscores=True)
                     ]
         return max(found)
 
     def snapshot(self):
-        """Without the latches of earlier releases, which vanish at any moment."""
+        """Dump all keys except the unlock latches of earlier releases, which may vanish at any moment."""
         return [
             {key: store.dump(key) for key in store.scan_iter() if b"unlock_latch" not in key}
             for store in self._current_stores()
@@ -71,10 +71,10 @@ class RedisServers:
     def restore(self, snapshot):
         """Replace all data, in one step on each server."""
         for store, data in zip(self._current_stores(), snapshot, strict=True):
-            steps = store.pipeline().flushall()
+            transaction = store.pipeline().flushall()
             for key, value in data.items():
-                steps.restore(key, 30_000, value)
-            steps.execute()
+                transaction.restore(key, 30_000, value)
+            transaction.execute()
 
     def erase(self):
         for store in self._current_stores():
@@ -101,17 +101,17 @@ class Endpoint(RedisServers):
     def of_proxy(cls, proxy):
         """The proxy hangs up on the first two releases, which can fail other tasks on that connection."""
         url, shards = proxy
-        made = cls(url, shards)
-        for server in (url, made.client, made.async_client) * 2:
+        endpoint = cls(url, shards)
+        for server in (url, endpoint.client, endpoint.async_client) * 2:
             with redbolt.Lock(url if server is url else redbolt.Node.from_client(server), "first"):
                 pass
-        return made
+        return endpoint
 
     @classmethod
     def of_sentinels(cls, group):
-        places = [(node.host, node.port) for node in group.sentinels]
+        addresses = [(node.host, node.port) for node in group.sentinels]
         return cls(
-            group.url, [group.primary], lambda library: library.Sentinel(places).master_for(group.name)
+            group.url, [group.primary], lambda library: library.Sentinel(addresses).master_for(group.name)
         )
 
     def close(self):
@@ -121,7 +121,7 @@ class Endpoint(RedisServers):
 
 class ZooKeeperServers:
     threads, tasks = redbolt.zookeeper, redbolt.asyncio.zookeeper
-    notices_loss_after = 0  # a holder watches its node
+    notices_loss_after = 0  # a holder watches its znode
 
     def __init__(self, ensemble):
         folder = uuid.uuid4().hex
@@ -144,12 +144,12 @@ class ZooKeeperServers:
         return [{node: self._client.get(node)[0] for node in self._nodes()}]
 
     def restore(self, snapshot):
-        steps = self._client.transaction()
+        transaction = self._client.transaction()
         for node in self._nodes():
-            steps.delete(node)
+            transaction.delete(node)
         for node, data in snapshot[0].items():
-            steps.create(node, data, ephemeral=True)
-        assert not any(isinstance(result, Exception) for result in steps.commit())
+            transaction.create(node, data, ephemeral=True)
+        assert not any(isinstance(result, Exception) for result in transaction.commit())
 
     def erase(self):
         self.restore([{}])
@@ -202,7 +202,7 @@ def features_on_database(lock_type):
 
 
 def features_on_zookeeper(lock_type):
-    """A session takes the place of leases, each holder has a fence, and the sides are not reentrant."""
+    """A session replaces leases, each holder has a fence, and read and write locks are not reentrant."""
     lacks = {"extend", "renewal", "hand_over", "fence=True"}
     if lock_type.name in ("read", "write"):
         lacks.add("re-entry")
@@ -215,34 +215,38 @@ class Deployment:
 
     Attributes:
         fixture: the fixture that starts them; ``connect`` gets its value.
-        offers: what types, ways and rules may need. "locks": the types that every backend has. "shared":
-            those with several holders. "redis": the other types for one server, and the engines.
-            "quorum": independent servers. "keys": a test can
-            read and replace the data. "moved blocks": a block may end in another thread or task.
-            "decorator": `redbolt.locked` takes the URL. "flat memory": nothing is kept for a free name.
+        capabilities: what lock types, entry styles and rules may need.
+            "locks": the types that every backend has.
+            "shared": the types with several holders.
+            "redis": the other single-server types, and the engines.
+            "quorum": independent servers.
+            "keys": a test can read and replace the data.
+            "moved blocks": a block may end in another thread or task.
+            "decorator": `redbolt.locked` takes the URL.
+            "flat memory": nothing is kept for a free name.
             "direct": each URL is the address of one server, so a test can put a proxy in front of it.
         features: gives the `LockType.features` that a type has on these servers.
     """
 
     fixture: str
     connect: Callable
-    offers: set[str]
+    capabilities: set[str]
     markers: tuple[str, ...] = ()
     features: Callable = lambda lock_type: lock_type.features
 
 
 REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat memory", "direct"}
-# "sampled": engines and callers take turns, unless REDBOLT_EVERY_VARIANT is set.
+# "sampled": the cases rotate through engines and callers, unless REDBOLT_EVERY_VARIANT is set.
 ZOOKEEPER = REDIS - {"redis"} | {"sampled"}
 SQL = ZOOKEEPER - {"shared"}
-ELSEWHERE = {"locks", "shared", "redis", "sampled"}
+REDIS_ENDPOINT = {"locks", "shared", "redis", "sampled"}
 # Without CLIENT TRACKING, these types wait on a pub/sub channel.
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment("zookeepers", ZooKeeperServers, ZOOKEEPER, markers=("peers",), features=features_on_zookeeper),
     Deployment("postgresql", DatabaseServers, SQL, ("optional",), features_on_database),
     Deployment("mariadb", DatabaseServers, SQL, ("optional",), features_on_database),
-    Deployment("twemproxy_shards", Endpoint.of_proxy, ELSEWHERE | {"keys"}, markers=("slow",)),
-    Deployment("sentinel_failover", Endpoint.of_sentinels, ELSEWHERE | {"keys"}, markers=("slow",)),
-    Deployment("kvrocks", Endpoint, ELSEWHERE, ("slow",)),
+    Deployment("twemproxy_shards", Endpoint.of_proxy, REDIS_ENDPOINT | {"keys"}, markers=("slow",)),
+    Deployment("sentinel_failover", Endpoint.of_sentinels, REDIS_ENDPOINT | {"keys"}, markers=("slow",)),
+    Deployment("kvrocks", Endpoint, REDIS_ENDPOINT, ("slow",)),
 ]

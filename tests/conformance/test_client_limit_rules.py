@@ -1,23 +1,25 @@
-"""Servers that accept no further connection: each lock goes on with those that the process has."""
+"""When the servers accept no new connections, locks keep working on the process's open connections."""
 
 from contextlib import ExitStack
 
 from tests.conformance.cases import rule
-from tests.conformance.scene import LIMIT
-from tests.conformance.ways import STATEMENT
+from tests.conformance.entry_styles import WITH_STATEMENT
+from tests.conformance.scenario import TIMEOUT
 from tests.support.client_limit import client_limit
 
 
-@rule("quorum")  # only servers of Redis that a test can reach directly offer it
-def test_callers_share_the_connections_of_full_servers(scene):
-    assert scene.enter(STATEMENT, False).leave() is None
-    scene.servers.wait_for_writes()
+@rule("quorum")  # only directly reachable Redis servers have this capability
+def test_callers_share_open_connections_when_servers_are_at_their_client_limit(scenario):
+    assert scenario.enter(WITH_STATEMENT, False).leave() is None
+    scenario.servers.wait_for_writes()
 
     with ExitStack() as stack:
-        for url in scene.servers.urls:
+        for url in scenario.servers.urls:
             stack.enter_context(client_limit(url))
-        visits = [scene.start(STATEMENT, False, f"{scene.name}:{number % 6}") for number in range(12)]
-        for visit in visits:
-            visit.may_leave.set_result(None)
+        holds = [
+            scenario.start(WITH_STATEMENT, False, f"{scenario.name}:{number % 6}") for number in range(12)
+        ]
+        for hold in holds:
+            hold.may_leave.set_result(None)
 
-        assert [visit.ended.result(LIMIT) for visit in visits] == [None] * 12
+        assert [hold.ended.result(TIMEOUT) for hold in holds] == [None] * 12

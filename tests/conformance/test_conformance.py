@@ -9,144 +9,145 @@ from redis.exceptions import LockNotOwnedError
 from redbolt import LockLost
 from redbolt._holders import idle_blocks
 from tests.conformance.cases import rule
-from tests.conformance.scene import Visit, inside
-from tests.conformance.ways import EXIT_STACK
+from tests.conformance.entry_styles import EXIT_STACK
+from tests.conformance.scenario import Hold, wait_for_entry
 from tests.support.clients import eventually
 from tests.support.leases import settled
 
-MOMENT = 0.05  # seconds for a waiter to join the queue, or to enter by mistake; a stall fails no test
+SHORT_WAIT = 0.05  # seconds for a waiter to join the queue, or to enter by mistake; a stall fails no test
 
 
-def is_loss(scene, error):
-    return isinstance(error, LockNotOwnedError if scene.type.name == "compat" else LockLost)
+def is_loss(scenario, error):
+    return isinstance(error, LockNotOwnedError if scenario.type.name == "compat" else LockLost)
 
 
-def as_another_client_holds_it(scene):
-    """A snapshot of the servers. Those of a quorum all have the key in it, though a grant may miss some.
+def snapshot_held_by_other_client(scenario):
+    """Return a snapshot in which another client holds the lock. For a quorum, every server has the key in the
+    snapshot, although a grant may miss some.
 
     `restore` goes from server to server. Meanwhile a waiter could win a quorum with a server that lacks the
     key, and `restore` would then erase that waiter's key.
     """
-    if scene.type.needs != "quorum":
-        with scene.rivals() as count:
-            assert count == scene.rival.holders
-            return scene.servers.snapshot()
+    if scenario.type.needs != "quorum":
+        with scenario.held_by_contenders() as count:
+            assert count == scenario.contender_type.holders
+            return scenario.servers.snapshot()
 
-    with scene.rival.new(scene.servers.threads, scene.servers, scene.name) as rival:
-        token = rival.lease.value
-        taken = scene.servers.snapshot()
-    settled(rival._lock_engine, token)  # a late delete would remove the restored key
-    return [max(taken, key=len)] * len(taken)
+    with scenario.contender_type.new(scenario.servers.threads, scenario.servers, scenario.name) as contender:
+        token = contender.lease.value
+        held_snapshot = scenario.servers.snapshot()
+    settled(contender._lock_engine, token)  # a late delete would remove the restored key
+    return [max(held_snapshot, key=len)] * len(held_snapshot)
 
 
-def let_through(scene, waiters):
-    """Each waiter gets its turn, and never more are inside than the type allows."""
+def drain_waiters(scenario, waiters):
+    """Let each waiter enter and leave, and check that the holders never exceed the type's limit."""
     while waiters:
-        assert inside(waiters), waiters
-        assert not scene.is_free()
-        holders = inside(waiters)
-        assert scene.type.holders is None or len(holders) <= scene.type.holders
+        assert wait_for_entry(waiters), waiters
+        assert not scenario.is_free()
+        holders = wait_for_entry(waiters)
+        assert scenario.type.holders is None or len(holders) <= scenario.type.holders
         assert holders[0].leave() is None
         assert all(holders[0].held), holders[0]
         waiters.remove(holders[0])
 
 
 @rule()
-def test_holders_exclude_one_another(scene):
-    with scene.rivals() as count:
-        assert count == scene.rival.holders
-        waiters = [scene.start(*entry) for entry in scene.entries]
-        assert not inside(waiters, MOMENT)
-    let_through(scene, waiters)
-    eventually(scene.is_free)
+def test_holders_exclude_one_another(scenario):
+    with scenario.held_by_contenders() as count:
+        assert count == scenario.contender_type.holders
+        waiters = [scenario.start(*entry) for entry in scenario.entries]
+        assert not wait_for_entry(waiters, SHORT_WAIT)
+    drain_waiters(scenario, waiters)
+    eventually(scenario.is_free)
 
 
 @rule()
-def test_a_block_begins_held_and_leaves_the_lock_free(scene):
-    for entry in scene.entries:
+def test_lock_is_held_inside_a_block_and_free_afterwards(scenario):
+    for entry in scenario.entries:
         for error in (None, KeyError("raised in the block")):
-            visit = scene.enter(*entry)
-            assert not scene.is_free(), visit
-            assert visit.leave(error) is error
-            assert all(visit.held), visit
-            assert scene.is_free(), visit
+            hold = scenario.enter(*entry)
+            assert not scenario.is_free(), hold
+            assert hold.leave(error) is error
+            assert all(hold.held), hold
+            assert scenario.is_free(), hold
 
 
 @rule("keys", lambda lock_type: lock_type.leased and lock_type.confirms_release)
-def test_a_block_that_is_alone_in_its_process_releases_or_reports_its_loss(scene):
-    """Each name is new, and no rival looks at it meanwhile."""
-    for way in scene.ways:
-        scene.name += "+"
-        visit = scene.enter(way, False)
-        assert visit.leave() is None
-        assert all(visit.held), visit
-        assert scene.is_free(), visit
-        scene.name += "+"
-        visit = scene.enter(way, False)
-        scene.servers.erase()
-        assert is_loss(scene, visit.leave()), visit
+def test_uncontended_block_releases_its_lock_or_reports_the_loss(scenario):
+    """Each name is new, and no contender touches the lock during the block."""
+    for style in scenario.styles:
+        scenario.name += "+"
+        hold = scenario.enter(style, False)
+        assert hold.leave() is None
+        assert all(hold.held), hold
+        assert scenario.is_free(), hold
+        scenario.name += "+"
+        hold = scenario.enter(style, False)
+        scenario.servers.erase()
+        assert is_loss(scenario, hold.leave()), hold
 
 
-@rule(fits=lambda lock_type: lock_type.holders != 1)
-def test_a_block_ends_its_own_lease(scene):
-    for entry in scene.entries:
+@rule(applies_to=lambda lock_type: lock_type.holders != 1)
+def test_each_block_of_a_shared_lock_releases_its_own_lease(scenario):
+    for entry in scenario.entries:
         for order in (list, reversed):
-            for visit in order([scene.enter(*entry), scene.enter(*entry)]):
-                assert not scene.is_free(), visit
-                assert visit.leave() is None
-                assert all(visit.held), visit
-            assert scene.is_free()
+            for hold in order([scenario.enter(*entry), scenario.enter(*entry)]):
+                assert not scenario.is_free(), hold
+                assert hold.leave() is None
+                assert all(hold.held), hold
+            assert scenario.is_free()
 
 
 @rule("moved blocks", lambda lock_type: lock_type.holders != 1)
-def test_a_block_is_not_mistaken_for_one_whose_frame_had_the_same_address(scene):
+def test_blocks_are_not_confused_when_a_frame_address_is_reused(scenario):
     for slots in range(24):
-        way = EXIT_STACK.with_larger_frames(slots)
-        for visit in [scene.enter(way, True), scene.enter(way, True)]:
-            assert visit.leave() is None
-            assert all(visit.held), slots
+        style = EXIT_STACK.with_larger_frames(slots)
+        for hold in [scenario.enter(style, True), scenario.enter(style, True)]:
+            assert hold.leave() is None
+            assert all(hold.held), slots
 
 
 @rule("keys", lambda lock_type: lock_type.leased)
-def test_a_loss_is_reported_and_the_next_holder_keeps_the_lock(scene):
-    taken = as_another_client_holds_it(scene)
-    for entry in scene.entries:
-        visit = scene.enter(*entry)
-        scene.servers.restore(taken)
-        outcome = visit.leave()
-        assert is_loss(scene, outcome) or (outcome is None and not scene.type.confirms_release), visit
-        for before, after in zip(taken, scene.servers.snapshot(), strict=True):
-            assert before.items() <= after.items(), visit
-        scene.servers.erase()
+def test_a_loss_is_reported_and_the_next_holder_keeps_the_lock(scenario):
+    held_snapshot = snapshot_held_by_other_client(scenario)
+    for entry in scenario.entries:
+        hold = scenario.enter(*entry)
+        scenario.servers.restore(held_snapshot)
+        outcome = hold.leave()
+        assert is_loss(scenario, outcome) or (outcome is None and not scenario.type.confirms_release), hold
+        for before, after in zip(held_snapshot, scenario.servers.snapshot(), strict=True):
+            assert before.items() <= after.items(), hold
+        scenario.servers.erase()
 
 
 @rule("keys", lambda lock_type: lock_type.leased and lock_type.holders)
-def test_no_waiter_enters_after_another_client_has_taken_the_key(scene):
-    taken = as_another_client_holds_it(scene)
-    free = scene.servers.snapshot()
-    holders = [scene.enter(*scene.entries[0]) for _ in range(scene.type.holders)]
-    waiters = [scene.start(*entry) for entry in scene.entries]
-    assert not inside(waiters, MOMENT)
-    scene.servers.restore(taken)
+def test_no_waiter_enters_after_another_client_has_taken_the_key(scenario):
+    held_snapshot = snapshot_held_by_other_client(scenario)
+    free = scenario.servers.snapshot()
+    holders = [scenario.enter(*scenario.entries[0]) for _ in range(scenario.type.holders)]
+    waiters = [scenario.start(*entry) for entry in scenario.entries]
+    assert not wait_for_entry(waiters, SHORT_WAIT)
+    scenario.servers.restore(held_snapshot)
     for holder in holders:
-        assert is_loss(scene, holder.leave())
-    assert not inside(waiters, MOMENT)
-    scene.servers.restore(free)
-    let_through(scene, waiters)
+        assert is_loss(scenario, holder.leave())
+    assert not wait_for_entry(waiters, SHORT_WAIT)
+    scenario.servers.restore(free)
+    drain_waiters(scenario, waiters)
 
 
 @rule("keys")
-def test_keys_expire_except_for_the_documented_ones(scene):
-    while_held, afterwards = scene.type.permanent
-    for entry in scene.entries:
-        visit = scene.enter(*entry)
-        assert len(scene.servers.permanent_keys()) <= while_held, visit
-        assert visit.leave() is None
-        assert len(scene.servers.permanent_keys()) <= afterwards, visit
+def test_keys_expire_except_for_the_documented_ones(scenario):
+    while_held, afterwards = scenario.type.max_permanent_keys
+    for entry in scenario.entries:
+        hold = scenario.enter(*entry)
+        assert len(scenario.servers.permanent_keys()) <= while_held, hold
+        assert hold.leave() is None
+        assert len(scenario.servers.permanent_keys()) <= afterwards, hold
 
 
 @rule("flat memory")
-def test_memory_does_not_grow_with_names(scene, monkeypatch):
+def test_memory_does_not_grow_with_names(scenario, monkeypatch):
     """A leak raises the peak by at least an object for each name. With a bounded cache, it levels off."""
     names, batches = 10, 40
     monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.001)
@@ -157,24 +158,24 @@ def test_memory_does_not_grow_with_names(scene, monkeypatch):
         gc.collect()
         return sys.getallocatedblocks()
 
-    def visits(way):
+    def holds(style):
         sizes = []
         for batch in range(batches):
             for number in range(names):
-                visit = Visit(scene, way, False, f"{way.threads.__name__}:{batch}:{number}")
-                visit.may_leave.set_result(None)
-                yield visit
-                assert visit.ended.result() is None
+                hold = Hold(scenario, style, False, f"{style.threads.__name__}:{batch}:{number}")
+                hold.may_leave.set_result(None)
+                yield hold
+                assert hold.ended.result() is None
             sizes.append(allocated())
             if batch > 2 and max(sizes[-2:]) - max(sizes[1:-2]) < names:
                 return
-        raise AssertionError(f"memory grows with each name: {visit}, {sizes} blocks")
+        raise AssertionError(f"memory grows with each name: {hold}, {sizes} blocks")
 
-    # Keep waking the main thread. The shortened pause restarts the monitor thread for each name, and once
+    # Keep waking the main thread. The shortened interval restarts the monitor thread for each name, and once
     # gevent is imported, each ended thread leaves greenlet state that only the main thread can free.
     with ThreadPoolExecutor(1) as thread:
-        for way in scene.ways:
-            run = thread.submit(scene.run, visits(way))
+        for style in scenario.styles:
+            run = thread.submit(scenario.run, holds(style))
             while wait([run], 0.005).not_done:
                 pass
             run.result()

@@ -16,23 +16,28 @@ def destroy_a_task_inside(manager):
     loop = asyncio.new_event_loop()
     inside = asyncio.Event()
 
-    async def stay():
+    async def hold_forever():
         async with manager:
             inside.set()
             await asyncio.sleep(3600)
 
-    task = weakref.ref(loop.create_task(stay()))
+    task = weakref.ref(loop.create_task(hold_forever()))
     loop.run_until_complete(inside.wait())
     loop.close()
 
     gc.collect()
-    gc.collect()  # for what the finalizers of the first pass have let go
+    gc.collect()  # collect what the finalizers of the first pass have released
     assert task() is None
 
 
-@rule(fits=lambda lock_type: lock_type.holders == 1, features={"fence"}, lacks={"extend"}, callers=["tasks"])
-def test_a_task_that_is_destroyed_inside_its_block_or_guard_gives_up_the_lock(scene):
-    lock = scene.kept_lock
+@rule(
+    applies_to=lambda lock_type: lock_type.holders == 1,
+    features={"fence"},
+    lacks={"extend"},
+    callers=["tasks"],
+)
+def test_a_task_that_is_destroyed_inside_its_block_or_guard_gives_up_the_lock(scenario):
+    lock = scenario.reused_lock
     for manager in (lock, lock.guard()) if hasattr(lock, "guard") else (lock,):
         destroy_a_task_inside(manager)
-        eventually(scene.is_free)
+        eventually(scenario.is_free)

@@ -9,33 +9,33 @@ import pytest
 
 from redbolt._holders.with_statements import WatchedExit
 from tests.conformance.cases import rule
-from tests.conformance.test_block_ends import NO_ERROR, has_no_client, manager
+from tests.conformance.test_block_exits import NO_ERROR, context_manager, has_no_client
 
 
 @pytest.fixture(autouse=True)
-def _binding_of_the_engine(scene, engine_kind, monkeypatch):
-    """The first native lock of the test process has replaced the pure version for all locks."""
+def _use_engines_exit_binding(scenario, engine_kind, monkeypatch):
+    """Restore the pure ``__get__``, which the process's first native lock has replaced for all locks."""
     if engine_kind == "pure":
         monkeypatch.setattr(WatchedExit, "__get__", WatchedExit._bind)
 
 
 @rule(callers=["threads"])
-def test_a_discarded_exit_releases_nothing(scene):
-    block = manager(scene, scene.name)
+def test_discarding_a_bound_exit_method_does_not_release_the_lock(scenario):
+    block = context_manager(scenario, scenario.name)
     with ExitStack() as on_error:
         on_error.push(block.__exit__)
         block.__enter__()
         on_error.pop_all()
 
-    with ThreadPoolExecutor(1) as rival:
-        assert not rival.submit(scene.is_free).result()
+    with ThreadPoolExecutor(1) as contender:
+        assert not contender.submit(scenario.is_free).result()
     block.__exit__(*NO_ERROR)
-    assert scene.is_free()
+    assert scenario.is_free()
 
 
-@rule(fits=has_no_client, callers=["tasks"])
-def test_a_discarded_exit_releases_nothing_when_its_task_ends(scene):
-    block = manager(scene, scene.name)
+@rule(applies_to=has_no_client, callers=["tasks"])
+def test_discarded_aexit_method_does_not_release_the_lock_when_its_task_ends(scenario):
+    block = context_manager(scenario, scenario.name)
 
     async def begin():
         async with AsyncExitStack() as on_error:
@@ -44,7 +44,7 @@ def test_a_discarded_exit_releases_nothing_when_its_task_ends(scene):
             on_error.pop_all()
 
     asyncio.run(begin())
-    assert not scene.is_free()
+    assert not scenario.is_free()
 
 
 def patches_of(block, name):
@@ -55,8 +55,8 @@ def patches_of(block, name):
 
 
 @rule(callers=["threads"])
-def test_exit_can_be_mocked(scene):
-    block = manager(scene, scene.name)
+def test_exit_can_be_mocked(scenario):
+    block = context_manager(scenario, scenario.name)
     for patch, arguments in patches_of(block, "__exit__"):
         with mock.patch.object(type(block), "__enter__"), patch as mocked, block:
             pass
@@ -64,8 +64,8 @@ def test_exit_can_be_mocked(scene):
 
 
 @rule(callers=["tasks"])
-def test_aexit_can_be_mocked(scene):
-    block = manager(scene, scene.name)
+def test_aexit_can_be_mocked(scenario):
+    block = context_manager(scenario, scenario.name)
 
     async def use():
         async with block:

@@ -1,4 +1,6 @@
-"""The rules for what only some locks offer. `LockType.features` and `Deployment.features` say which."""
+"""The rules for optional features. `LockType.features` and `Deployment.features` say which locks
+have them.
+"""
 
 from contextlib import suppress
 
@@ -7,9 +9,9 @@ from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost, LockNotOwned, NodesUnavailable
 from tests.conformance.cases import rule
-from tests.conformance.scene import LIMIT, inside
-from tests.conformance.test_conformance import MOMENT, as_another_client_holds_it, is_loss
-from tests.conformance.ways import GUARDS
+from tests.conformance.entry_styles import GUARDS
+from tests.conformance.scenario import TIMEOUT, wait_for_entry
+from tests.conformance.test_conformance import SHORT_WAIT, is_loss, snapshot_held_by_other_client
 from tests.support.clients import SLACK, eventually
 
 
@@ -17,218 +19,218 @@ def members(lock):
     return getattr(lock, "locks", [lock])
 
 
-def lose_all(scene, clock):
-    scene.servers.erase()
-    clock(scene.servers.notices_loss_after)
+def lose_all_locks(scenario, clock):
+    scenario.servers.erase()
+    clock(scenario.servers.notices_loss_after)
 
 
 # ---- re-entry ----
 
 
 @rule(features={"re-entry"})
-def test_a_holder_enters_again_and_its_last_release_frees_the_lock(scene):
-    for entry in scene.object_entries:
-        visit, other = scene.enter(*entry), scene.lock(scene.name)
-        assert visit.do(lambda lock: lock.acquire(blocking=False)), visit
-        assert visit.do(lambda _, other=other: other.acquire(blocking=False)), visit
-        for release in (visit.lock.release, other.release):
-            visit.do(lambda _, release=release: release())
-            assert not scene.is_free(), visit
-        assert visit.leave() is None
-        assert all(visit.held), visit
-        assert scene.is_free(), visit
+def test_holder_can_reenter_and_only_its_last_release_frees_the_lock(scenario):
+    for entry in scenario.object_entries:
+        hold, other = scenario.enter(*entry), scenario.lock(scenario.name)
+        assert hold.do(lambda lock: lock.acquire(blocking=False)), hold
+        assert hold.do(lambda _, other=other: other.acquire(blocking=False)), hold
+        for release in (hold.lock.release, other.release):
+            hold.do(lambda _, release=release: release())
+            assert not scenario.is_free(), hold
+        assert hold.leave() is None
+        assert all(hold.held), hold
+        assert scenario.is_free(), hold
 
 
-@rule(fits=lambda lock_type: lock_type.holders == 1, lacks={"re-entry"})
-def test_a_holder_that_may_not_enter_again_is_refused_and_keeps_the_lock(scene):
-    for entry in scene.object_entries:
-        visit = scene.enter(*entry)
-        assert visit.do(lambda lock: lock.acquire(blocking=False)) is False, visit
-        assert visit.do(lambda _: scene.lock(scene.name).acquire(blocking=False)) is False, visit
-        assert not scene.is_free(), visit
-        assert visit.leave() is None
-        assert scene.is_free(), visit
+@rule(applies_to=lambda lock_type: lock_type.holders == 1, lacks={"re-entry"})
+def test_non_reentrant_lock_refuses_reentry_and_stays_held(scenario):
+    for entry in scenario.object_entries:
+        hold = scenario.enter(*entry)
+        assert hold.do(lambda lock: lock.acquire(blocking=False)) is False, hold
+        assert hold.do(lambda _: scenario.lock(scenario.name).acquire(blocking=False)) is False, hold
+        assert not scenario.is_free(), hold
+        assert hold.leave() is None
+        assert scenario.is_free(), hold
 
 
 # ---- extend ----
 
 
-def leases_to_extend(scene):
-    """Let the scene use its default lease, if that has an end, and then a fixed one."""
-    if "renewal" in scene.type.features:
+def leases_to_extend(scenario):
+    """Yield once with the default lease, if that can expire, and once with a fixed lease."""
+    if "renewal" in scenario.type.features:
         yield
-    scene.use(timeout=30)
+    scenario.use(timeout=30)
     yield
 
 
-def assert_lasts(scene, visit, seconds):
-    """The holder and the servers agree on the lease, as far as each of them tells it."""
-    if hasattr(visit.lock, "left"):
-        assert seconds * 0.99 - LIMIT < visit.do(lambda lock: lock.left()) <= seconds, visit
-    if "keys" in scene.offers:
-        assert seconds - LIMIT < scene.servers.lifetime(scene.name) <= seconds + 1, visit
+def assert_remaining_time(scenario, hold, seconds):
+    """Check the remaining time on the holder and on the servers, wherever each exposes it."""
+    if hasattr(hold.lock, "left"):
+        assert seconds * 0.99 - TIMEOUT < hold.do(lambda lock: lock.left()) <= seconds, hold
+    if "keys" in scenario.capabilities:
+        assert seconds - TIMEOUT < scenario.servers.lifetime(scenario.name) <= seconds + 1, hold
 
 
 @rule(features={"extend"})
-def test_extend_adds_to_the_lease_or_replaces_it(scene):
-    for _ in leases_to_extend(scene):
-        for entry in scene.object_entries:
-            visit = scene.enter(*entry)
-            assert visit.do(lambda lock: lock.extend(100)), visit
-            assert_lasts(scene, visit, 130)
-            assert visit.do(lambda lock: lock.extend(200, replace_ttl=True)), visit
-            assert_lasts(scene, visit, 200)
-            assert visit.leave() is None
-            assert scene.is_free(), visit
+def test_extend_adds_to_the_lease_or_replaces_it(scenario):
+    for _ in leases_to_extend(scenario):
+        for entry in scenario.object_entries:
+            hold = scenario.enter(*entry)
+            assert hold.do(lambda lock: lock.extend(100)), hold
+            assert_remaining_time(scenario, hold, 130)
+            assert hold.do(lambda lock: lock.extend(200, replace_ttl=True)), hold
+            assert_remaining_time(scenario, hold, 200)
+            assert hold.leave() is None
+            assert scenario.is_free(), hold
 
 
 @rule("keys", features={"extend"})
-def test_extend_revives_no_lost_lease_and_leaves_the_next_holder_alone(scene):
-    taken = as_another_client_holds_it(scene)
-    for _ in leases_to_extend(scene):
-        for entry in scene.object_entries:
-            visit = scene.enter(*entry)
-            scene.servers.restore(taken)
+def test_extend_revives_no_lost_lease_and_leaves_the_next_holder_alone(scenario):
+    held_snapshot = snapshot_held_by_other_client(scenario)
+    for _ in leases_to_extend(scenario):
+        for entry in scenario.object_entries:
+            hold = scenario.enter(*entry)
+            scenario.servers.restore(held_snapshot)
             with pytest.raises((LockLost, LockNotOwnedError)):
-                visit.do(lambda lock: lock.extend(1000))
-            assert scene.servers.lifetime(scene.name) < 100, visit
-            assert is_loss(scene, visit.leave()), visit
-            scene.servers.erase()
+                hold.do(lambda lock: lock.extend(1000))
+            assert scenario.servers.lifetime(scenario.name) < 100, hold
+            assert is_loss(scenario, hold.leave()), hold
+            scenario.servers.erase()
 
 
 # ---- guard ----
 
 
 @rule(features={"guard"}, callers=["tasks"])
-def test_a_guard_holds_the_lock_for_its_block(scene):
-    for way in GUARDS:
+def test_a_guard_holds_the_lock_for_its_block(scenario):
+    for style in GUARDS:
         for error in (None, KeyError("raised in the block")):
-            visit = scene.enter(way, True)
-            assert not scene.is_free(), visit
-            assert visit.leave(error) is error
-            assert scene.is_free(), visit
+            hold = scenario.enter(style, True)
+            assert not scenario.is_free(), hold
+            assert hold.leave(error) is error
+            assert scenario.is_free(), hold
 
 
 @rule("keys", features={"guard"}, callers=["tasks"])
-def test_a_guard_cancels_its_block_when_the_lock_is_lost(scene, clock):
-    visits = scene.enter_side_by_side(GUARDS)
-    lose_all(scene, clock)
-    for visit in visits:
-        assert isinstance(visit.ended.result(LIMIT), LockLost), visit
+def test_a_guard_cancels_its_block_when_the_lock_is_lost(scenario, clock):
+    holds = scenario.enter_in_parallel(GUARDS)
+    lose_all_locks(scenario, clock)
+    for hold in holds:
+        assert isinstance(hold.ended.result(TIMEOUT), LockLost), hold
 
 
 # ---- hand_over ----
 
 
 @rule(features={"hand_over"})
-def test_a_lease_that_is_handed_over_outlives_its_holder_and_is_adopted(scene, clock):
-    first, second = scene.kept_lock, scene.lock(scene.name)
-    with scene.caller() as giver:
+def test_a_lease_that_is_handed_over_outlives_its_holder_and_is_adopted(scenario, clock):
+    first, second = scenario.reused_lock, scenario.lock(scenario.name)
+    with scenario.caller() as giver:
         assert giver.do(first.acquire)
         lease = giver.do(lambda: first.lease.hand_over())
         assert not giver.do(lambda: first.held)
         with pytest.raises(LockNotOwned):
             giver.do(first.release)
-    assert not scene.is_free()
-    scene.servers.wait_for_writes()
+    assert not scenario.is_free()
+    scenario.servers.wait_for_writes()
     clock(11)
     eventually(lambda: lease.left() > 20, what="it is renewed")
-    with scene.caller() as taker:
+    with scenario.caller() as taker:
         taker.do(lambda: second.adopt(lease))
         assert taker.do(lambda: second.held)
-        assert not scene.is_free()
+        assert not scenario.is_free()
         taker.do(second.release)
-    assert scene.is_free()
+    assert scenario.is_free()
 
 
 # ---- on_lost and max_hold ----
 
 
 @rule("keys", features={"on_lost"})
-def test_on_lost_is_called_once_for_a_loss_and_not_for_a_release(scene, clock):
+def test_on_lost_is_called_once_for_a_loss_and_not_for_a_release(scenario, clock):
     calls = []
-    scene.use(on_lost=lambda lease, reason: calls.append((lease.key, reason)))
-    for way in scene.ways:
-        assert scene.enter(way, True).leave() is None
-    visits = scene.enter_side_by_side(scene.ways)
-    expected = len(visits) * len(members(scene.kept_lock))
+    scenario.use(on_lost=lambda lease, reason: calls.append((lease.key, reason)))
+    for style in scenario.styles:
+        assert scenario.enter(style, True).leave() is None
+    holds = scenario.enter_in_parallel(scenario.styles)
+    expected = len(holds) * len(members(scenario.reused_lock))
     assert calls == []
-    lose_all(scene, clock)
+    lose_all_locks(scenario, clock)
     eventually(lambda: len(calls) >= expected, what="each holder is told inside its block")
-    for visit in visits:
-        assert isinstance(visit.leave(), LockLost), visit
+    for hold in holds:
+        assert isinstance(hold.leave(), LockLost), hold
     assert len(calls) == len(dict(calls)) == expected
     assert all(reason for _, reason in calls)
 
 
-def ask_holders(visits, call):
-    return [visit.do(call) for visit in visits if visit.lock is not None]
+def ask_holders(holds, call):
+    return [hold.do(call) for hold in holds if hold.lock is not None]
 
 
 def is_found_lost(lock):
     return all(member.lease.found_lost for member in members(lock))
 
 
-def assert_lost_and_freed(scene, visits):
+def assert_lost_and_freed(scenario, holds):
     def are_free():
         with suppress(NodesUnavailable):  # a jump of the clock times out a request that is under way
-            return all(scene.is_free(visit.name) for visit in visits)
+            return all(scenario.is_free(hold.name) for hold in holds)
 
-    for visit in visits:
-        assert isinstance(visit.leave(), LockLost), visit
+    for hold in holds:
+        assert isinstance(hold.leave(), LockLost), hold
     eventually(are_free)
 
 
 @rule(features={"max_hold", "renewal"})
-def test_a_lease_is_renewed_until_max_hold_and_then_lost(scene, clock):
-    """Without the option, the renewal after 11 seconds would keep it for almost 41."""
-    scene.use(max_hold=38)
-    visits = scene.enter_side_by_side(scene.ways)
-    scene.servers.wait_for_writes()
+def test_a_lease_is_renewed_until_max_hold_and_then_lost(scenario, clock):
+    """Without max_hold, the renewal after 11 seconds would keep the lease for almost 41 seconds."""
+    scenario.use(max_hold=38)
+    holds = scenario.enter_in_parallel(scenario.styles)
+    scenario.servers.wait_for_writes()
     clock(11)
-    eventually(lambda: min(ask_holders(visits, lambda lock: lock.left())) > 20, what="it is renewed")
-    scene.servers.wait_for_writes()
+    eventually(lambda: min(ask_holders(holds, lambda lock: lock.left())) > 20, what="it is renewed")
+    scenario.servers.wait_for_writes()
     clock(27)
-    assert not any(ask_holders(visits, lambda lock: lock.held))
+    assert not any(ask_holders(holds, lambda lock: lock.held))
     # The servers' clock has not moved, so a `release` would succeed until the watchdog has ended the lease.
-    if "redis" in scene.offers:
-        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the watchdog has ended it")
-    assert_lost_and_freed(scene, visits)
+    if "redis" in scenario.capabilities:
+        eventually(lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has ended it")
+    assert_lost_and_freed(scenario, holds)
 
 
 @rule(features={"max_hold", "renewal"})
-def test_max_hold_may_be_shorter_than_the_default_lease(scene, clock):
-    scene.use(max_hold=20)
-    visits = scene.enter_side_by_side(scene.ways)
-    scene.servers.wait_for_writes()
-    assert all(0 < left <= 20 for left in ask_holders(visits, lambda lock: lock.left()))
+def test_max_hold_may_be_shorter_than_the_default_lease(scenario, clock):
+    scenario.use(max_hold=20)
+    holds = scenario.enter_in_parallel(scenario.styles)
+    scenario.servers.wait_for_writes()
+    assert all(0 < left <= 20 for left in ask_holders(holds, lambda lock: lock.left()))
     clock(20)
-    assert not any(ask_holders(visits, lambda lock: lock.held))
-    if "redis" in scene.offers:
-        eventually(lambda: all(ask_holders(visits, is_found_lost)), what="the watchdog has ended it")
-    assert_lost_and_freed(scene, visits)
+    assert not any(ask_holders(holds, lambda lock: lock.held))
+    if "redis" in scenario.capabilities:
+        eventually(lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has ended it")
+    assert_lost_and_freed(scenario, holds)
 
 
 @rule(features={"max_hold"}, lacks={"renewal"})
-def test_a_lock_of_a_session_is_lost_after_max_hold(scene):
-    """The time is real, since a jump of the clock would disturb the session."""
-    scene.use(max_hold=0.5 * SLACK)
-    visits = scene.enter_side_by_side(scene.ways)
-    eventually(lambda: not any(ask_holders(visits, lambda lock: lock.held)))
-    assert_lost_and_freed(scene, visits)
+def test_session_based_lock_is_lost_after_max_hold(scenario):
+    """This test uses real time, since a clock jump would disturb the session."""
+    scenario.use(max_hold=0.5 * SLACK)
+    holds = scenario.enter_in_parallel(scenario.styles)
+    eventually(lambda: not any(ask_holders(holds, lambda lock: lock.held)))
+    assert_lost_and_freed(scenario, holds)
 
 
 # ---- fences ----
 
 
-def use_fences(scene):
-    if "fence=True" in scene.type.features:
-        scene.use(fence=True)
+def use_fences(scenario):
+    if "fence=True" in scenario.type.features:
+        scenario.use(fence=True)
 
 
-def leave_with_fences(visit):
-    fences = visit.do(lambda lock: [member.fence for member in members(lock)])
-    assert visit.leave() is None
+def leave_with_fences(hold):
+    fences = hold.do(lambda lock: [member.fence for member in members(lock)])
+    assert hold.leave() is None
     return fences
 
 
@@ -238,25 +240,25 @@ def assert_rising(fences):
 
 
 @rule(features={"fence"})
-def test_fences_rise_from_holder_to_holder(scene):
-    use_fences(scene)
-    fences = [leave_with_fences(scene.enter(*entry)) for entry in scene.object_entries]
-    if scene.type.holders == 1:  # among several holders, a test cannot tell who entered first
-        with scene.rivals():
-            waiters = [scene.start(*entry) for entry in scene.object_entries]
-            assert not inside(waiters, MOMENT)
+def test_fences_rise_from_holder_to_holder(scenario):
+    use_fences(scenario)
+    fences = [leave_with_fences(scenario.enter(*entry)) for entry in scenario.object_entries]
+    if scenario.type.holders == 1:  # among several holders, a test cannot tell who entered first
+        with scenario.held_by_contenders():
+            waiters = [scenario.start(*entry) for entry in scenario.object_entries]
+            assert not wait_for_entry(waiters, SHORT_WAIT)
         while waiters:
-            [holder] = inside(waiters)
+            [holder] = wait_for_entry(waiters)
             fences.append(leave_with_fences(holder))
             waiters.remove(holder)
     assert_rising(fences)
 
 
 @rule("keys", features={"fence"})
-def test_fences_rise_after_the_servers_have_lost_their_data(scene):
-    use_fences(scene)
+def test_fences_rise_after_the_servers_have_lost_their_data(scenario):
+    use_fences(scenario)
     fences = []
-    for entry in scene.object_entries:
-        fences.append(leave_with_fences(scene.enter(*entry)))
-        scene.servers.erase()
+    for entry in scenario.object_entries:
+        fences.append(leave_with_fences(scenario.enter(*entry)))
+        scenario.servers.erase()
     assert_rising(fences)

@@ -1,5 +1,5 @@
-"""Each sentence of the guarantees names its tests in guarantees.toml. Those with no other home are here,
-and in the other test_guarantees_*.py files.
+"""guarantees.toml names the tests for each sentence of the guarantees. Tests that fit no other module are
+here, and in the other test_guarantees_*.py files.
 """
 
 import re
@@ -23,13 +23,13 @@ TESTS = Path(__file__).parents[1]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
 
 
-def page():
+def guarantees_text():
     """docs/guarantees.md without inline markup."""
     return re.sub(r"\]\(.*?\)|[`*\[]", "", (TESTS.parent / "docs/guarantees.md").read_text())
 
 
 def guaranteed_sentences():
-    section = page().split("## What is guaranteed")[1].split("\n## ")[0]
+    section = guarantees_text().split("## What is guaranteed")[1].split("\n## ")[0]
     prose = re.sub(r"^(#.*|\|[-| ]*$|\|.*?\||- )|\|$", "\n\n", section, flags=re.MULTILINE)
     return [" ".join(part.split()) for part in re.split(r"\.\s|\n\n", prose) if part.strip()]
 
@@ -40,9 +40,11 @@ def test_each_guarantee_names_its_tests():
     assert [sentence for sentence in sentences if not sentence.startswith(tuple(CHECKED_BY))] == []
 
 
-def test_the_named_statements_and_tests_exist():
-    text = " ".join(page().split())
-    assert [words for words, tests in CHECKED_BY.items() if words not in text or not tests] == []
+def test_statements_and_tests_cited_in_guarantees_toml_exist():
+    text = " ".join(guarantees_text().split())
+    assert [
+        first_words for first_words, tests in CHECKED_BY.items() if first_words not in text or not tests
+    ] == []
     known = {
         f"{path.name}::{name}"
         for path in TESTS.rglob("test_*.py")
@@ -74,7 +76,7 @@ def named_tests_of_the_gate():
 @pytest.mark.slow
 def test_each_statement_has_a_test_in_the_gate():
     in_gate = named_tests_of_the_gate()
-    assert [words for words, tests in CHECKED_BY.items() if in_gate.isdisjoint(tests)] == []
+    assert [first_words for first_words, tests in CHECKED_BY.items() if in_gate.isdisjoint(tests)] == []
 
 
 def permanent_keys(node):
@@ -100,9 +102,9 @@ def test_the_replica_timeout_is_added_to_the_node_timeout(engine_kind, valkey):
 
 @pytest.mark.timing
 def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
-    nodes, limit = list(valkeys)[:2], 0.3 * SLACK
+    nodes, node_timeout = list(valkeys)[:2], 0.3 * SLACK
     lock = redbolt.MultiLock(
-        *[redbolt.Lock(node.url, "name", engine=engine_kind, node_timeout=limit) for node in nodes]
+        *[redbolt.Lock(node.url, "name", engine=engine_kind, node_timeout=node_timeout) for node in nodes]
     )
     assert lock.acquire()
     for node in nodes:
@@ -111,36 +113,36 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
     with pytest.raises(redbolt.ReleaseUnconfirmed):
         lock.release()
     took = time.monotonic() - started
-    assert took > 1.5 * limit
+    assert took > 1.5 * node_timeout
     with check_of_time():
-        assert took < 3 * limit
+        assert took < 3 * node_timeout
     for node in nodes:
         node.resume()
 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_the_release_of_an_inner_hold_behind_a_renewal_ends_in_time(engine_kind, valkey):
-    limit = SLACK
+def test_inner_release_during_a_slow_renewal_ends_within_the_node_timeout(engine_kind, valkey):
+    node_timeout = SLACK
     with FaultProxy(valkey) as proxy:
         lock = redbolt.ReentrantLock(
-            proxy.url, "name", 6 * limit, renew=True, engine=engine_kind, node_timeout=limit
+            proxy.url, "name", 6 * node_timeout, renew=True, engine=engine_kind, node_timeout=node_timeout
         )
         assert lock.acquire()
         assert lock.acquire()
         renewal = lock.lease.renewal
         eventually(lambda: renewal.renewed)  # the watchdog is connected now
-        proxy.delay(down=0.85 * limit)
+        proxy.delay(down=0.85 * node_timeout)
         eventually(lambda: renewal.awaits_quorum)
         started = time.monotonic()
         with check_of_time(redbolt.LockLost):
             lock.release()
-            assert time.monotonic() - started < 1.35 * limit
+            assert time.monotonic() - started < 1.35 * node_timeout
         proxy.heal()
         redbolt.close()
 
 
-def test_a_holder_of_each_type_on_a_server_that_is_out_of_memory(engine_kind, server):
+def test_each_lock_type_can_extend_and_release_on_an_out_of_memory_server(engine_kind, server):
     with LocalNodes(server=server) as (node,):
         r = redbolt.connect(node.url, timeout=60, engine=engine_kind)
         locks = [r.reentrant_lock("a"), r.fair_lock("b"), r.fenced_lock("c"), r.semaphore("d", 1)]
@@ -154,7 +156,7 @@ def test_a_holder_of_each_type_on_a_server_that_is_out_of_memory(engine_kind, se
             assert not lock.locked()
 
 
-def test_a_name_that_holds_data_is_taken(engine_kind, valkey):
+def test_key_with_unrelated_data_counts_as_locked(engine_kind, valkey):
     raw(valkey, "RPUSH", "name", "data")
     assert not redbolt.Lock(valkey.url, "name", engine=engine_kind).acquire(blocking=False)
 
@@ -174,7 +176,7 @@ def test_a_reader_is_refused_while_a_writer_waits(engine_kind, valkey):
     writer.result()
 
 
-def test_a_counter_stays(engine_kind, valkey):
+def test_fence_and_semaphore_counters_have_no_ttl(engine_kind, valkey):
     pass_through(redbolt.FencedLock(valkey.url, "fenced", engine=engine_kind))
     pass_through(redbolt.Semaphore(valkey.url, "leased", 2, engine=engine_kind))
     redbolt.PlainSemaphore(valkey.url, "plain", engine=engine_kind).set_permits(2)
@@ -198,7 +200,7 @@ def test_a_latch_is_deleted_at_zero(engine_kind, valkey):
     assert not permanent_keys(valkey)
 
 
-def test_a_holder_does_not_know_at_once_that_its_key_is_gone(engine_kind, valkey, clock):
+def test_holder_notices_a_deleted_key_only_at_the_next_renewal(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     assert lock.acquire()
     raw(valkey, "FLUSHALL")

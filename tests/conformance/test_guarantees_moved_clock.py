@@ -1,4 +1,4 @@
-"""Guarantees on both engines, with limits so long that only the test's own move of the clock reaches them."""
+"""Guarantees on both engines, with timeouts so long that only the test's own clock jump reaches them."""
 
 import socket
 import threading
@@ -13,23 +13,23 @@ from tests.support.resp import OK, PONG, error
 from tests.support.scripted import ScriptedNode
 from tests.support.steps import Step, expect, expect_end, hang_up, tell, wait, was_reset
 
-T = 600
-LEASE = 10 * T
-PATIENCE = 60  # real seconds for what must happen, far less than T
+NODE_TIMEOUT = 600
+LEASE = 10 * NODE_TIMEOUT
+WAIT_TIMEOUT = 60  # real seconds to wait for an event, far less than the node timeout
 
 
 def test_held_and_left_end_with_the_lease_without_a_request(make, clock):
     with ScriptedNode(answer=by_name(SET=OK)) as node:
-        lock = make(node.url, timeout=LEASE, node_timeout=T)
+        lock = make(node.url, timeout=LEASE, node_timeout=NODE_TIMEOUT)
         assert lock.acquire()
         requests = node.received()
         assert lock.left() <= 0.99 * LEASE - 0.002
 
-        clock(lock.left() - T)
+        clock(lock.left() - NODE_TIMEOUT)
         assert lock.held
-        assert 0 < lock.left() <= T
+        assert 0 < lock.left() <= NODE_TIMEOUT
 
-        clock(T)
+        clock(NODE_TIMEOUT)
         assert not lock.held
         assert lock.left() == 0
         assert node.received() == requests
@@ -38,63 +38,65 @@ def test_held_and_left_end_with_the_lease_without_a_request(make, clock):
 @pytest.mark.parametrize(
     ("scheme", "options", "limit"),
     [
-        pytest.param("redis", {"node_timeout": T}, T, id="given"),
+        pytest.param("redis", {"node_timeout": NODE_TIMEOUT}, NODE_TIMEOUT, id="given"),
         pytest.param("redis", {}, 1, id="default"),
         pytest.param("rediss", {}, 3, id="default with TLS"),
     ],
 )
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
-def test_an_acquire_on_a_silent_server_ends_after_t(engine_kind, clock, lock_type, scheme, options, limit):
+def test_acquire_on_a_silent_server_fails_after_the_node_timeout(
+    engine_kind, clock, lock_type, scheme, options, limit
+):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        listener.settimeout(PATIENCE)
+        listener.settimeout(WAIT_TIMEOUT)
         url = f"{scheme}://127.0.0.1:{listener.getsockname()[1]}"
         where = url if lock_type == "Lock" else [url]
         lock = getattr(redbolt, lock_type)(where, "name", LEASE, engine=engine_kind, **options)
         call = InBackground(lambda: lock.acquire(blocking=False))
 
         with listener.accept()[0] as connection:
-            connection.settimeout(PATIENCE)
+            connection.settimeout(WAIT_TIMEOUT)
             connection.recv(
                 1
-            )  # an earlier move would count as a stall of the process, which extends a connect
+            )  # an earlier clock jump would count as a process stall, which extends a connect
             clock(limit)
             with pytest.raises(NodesUnavailable, match=f"within {limit * 1000} ms"):
-                call.result(PATIENCE)
+                call.result(WAIT_TIMEOUT)
 
 
-def test_t_includes_the_replica_timeout(make, clock):
+def test_request_timeout_includes_the_replica_timeout(make, clock):
     with ScriptedNode(answer=lambda argv: None) as node:
-        lock = make(node.url, timeout=LEASE, node_timeout=T, replicas=1, replica_timeout=100)
+        lock = make(node.url, timeout=LEASE, node_timeout=NODE_TIMEOUT, replicas=1, replica_timeout=100)
         call = InBackground(lambda: lock.acquire(blocking=False))
-        eventually(node.received, PATIENCE)
+        eventually(node.received, WAIT_TIMEOUT)
 
-        clock(T + 100)
-        with pytest.raises(NodesUnavailable, match=f"within {(T + 100) * 1000} ms"):
-            call.result(PATIENCE)
+        clock(NODE_TIMEOUT + 100)
+        with pytest.raises(NodesUnavailable, match=f"within {(NODE_TIMEOUT + 100) * 1000} ms"):
+            call.result(WAIT_TIMEOUT)
 
 
-def test_a_release_that_too_few_servers_answer_is_unconfirmed_after_t(make, valkeys, clock):
+def test_release_without_a_quorum_of_replies_is_unconfirmed_after_the_node_timeout(make, valkeys, clock):
     with ScriptedNode(answer=by_name(SET=OK, PING=PONG, EVAL=None)) as silent:
-        lock = make([valkeys[0].url, silent.url], timeout=LEASE, node_timeout=T)
+        lock = make([valkeys[0].url, silent.url], timeout=LEASE, node_timeout=NODE_TIMEOUT)
         assert lock.acquire()
         call = InBackground(lock.release)
-        eventually(lambda: silent.received("EVAL"), PATIENCE)
+        eventually(lambda: silent.received("EVAL"), WAIT_TIMEOUT)
 
-        clock(T)
+        clock(NODE_TIMEOUT)
         with pytest.raises(ReleaseUnconfirmed):
-            call.result(PATIENCE)
+            call.result(WAIT_TIMEOUT)
 
 
 def test_a_release_counts_the_servers_that_never_had_the_token(make, valkeys):
     """Two servers delete the token, which is no quorum of five without the two that had refused it."""
     for node in list(valkeys)[3:]:
         raw(node, "SET", "name", "other")
-    lock = make([node.url for node in valkeys], timeout=LEASE, node_timeout=T)
+    lock = make([node.url for node in valkeys], timeout=LEASE, node_timeout=NODE_TIMEOUT)
     assert lock.acquire()
     valkeys[0].kill()
 
     lock.release()
-    eventually(lambda: not any(raw(node, "EXISTS", "name") for node in list(valkeys)[1:3]), PATIENCE)
+    eventually(lambda: not any(raw(node, "EXISTS", "name") for node in list(valkeys)[1:3]), WAIT_TIMEOUT)
     assert [raw(node, "GET", "name") for node in list(valkeys)[3:]] == [b"other"] * 2
 
 
@@ -103,7 +105,7 @@ def test_an_error_names_each_server_and_its_cause(make):
         ScriptedNode(answer=by_name(SET=error("LOADING the data"))) as loading,
         ScriptedNode(answer=by_name(SET=error("READONLY replica"))) as replica,
     ):
-        lock = make([loading.url, replica.url], timeout=LEASE, node_timeout=T, quorum=2)
+        lock = make([loading.url, replica.url], timeout=LEASE, node_timeout=NODE_TIMEOUT, quorum=2)
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
 
@@ -114,40 +116,41 @@ def test_an_error_names_each_server_and_its_cause(make):
         assert cause in str(caught.value)
 
 
-def test_a_holder_that_is_paused_beyond_its_lease_is_replaced_and_told(engine_kind, valkey, clock):
-    paused, rival = (
-        redbolt.Lock(valkey.url, "name", LEASE, engine=engine_kind, node_timeout=T) for _ in range(2)
+def test_holder_paused_beyond_its_lease_is_replaced_and_gets_lock_lost(engine_kind, valkey, clock):
+    paused, contender = (
+        redbolt.Lock(valkey.url, "name", LEASE, engine=engine_kind, node_timeout=NODE_TIMEOUT)
+        for _ in range(2)
     )
 
     with pytest.raises(LockLost), paused:
         clock(LEASE)
         raw(valkey, "PEXPIRE", "name", 0)  # the server's clock has moved as well
-        assert rival.acquire(blocking=False)
+        assert contender.acquire(blocking=False)
         assert not paused.held
 
-    assert rival.owned()
-    rival.release()
+    assert contender.owned()
+    contender.release()
 
 
-def test_a_connection_with_an_unanswered_delete_is_reset_in_the_end(engine_of, clock):
-    """Only a proxy can deliver the delete after that."""
+def test_connection_with_an_unanswered_delete_is_eventually_reset(engine_of, clock):
+    """After the reset, only a proxy can still deliver the delete."""
     retired, expired = threading.Event(), threading.Event()
 
     def is_reset(peer):
-        eventually(lambda: was_reset(peer), PATIENCE)
+        eventually(lambda: was_reset(peer), WAIT_TIMEOUT)
 
     script = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
     script += [Step("is reset", is_reset), hang_up()]
-    with ScriptedNode(script, answer=by_name(PING=PONG), timeout=PATIENCE) as node:
+    with ScriptedNode(script, answer=by_name(PING=PONG), timeout=WAIT_TIMEOUT) as node:
         engine = engine_of(node.url)
         call = InBackground(lambda: attempt(engine, lease=LEASE, limit=20))
-        eventually(node.received, PATIENCE)
+        eventually(node.received, WAIT_TIMEOUT)
         clock(20 * SLACK)
-        call.result(PATIENCE)
-        eventually(lambda: node.received("EVAL"), PATIENCE)
+        call.result(WAIT_TIMEOUT)
+        eventually(lambda: node.received("EVAL"), WAIT_TIMEOUT)
 
         clock(31)  # the longest that a silent connection is kept
-        assert retired.wait(PATIENCE)
+        assert retired.wait(WAIT_TIMEOUT)
 
         clock(LEASE)
         expired.set()

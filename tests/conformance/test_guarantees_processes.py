@@ -1,4 +1,4 @@
-"""Guarantees about forks, interrupts, exits and the GIL, checked in ways that no stall can fail."""
+"""Guarantees about forks, interrupts, exits and the GIL. A stall of the machine cannot fail these tests."""
 
 import ctypes
 import signal
@@ -17,7 +17,7 @@ from tests.support.scripted import ScriptedNode
 
 pytestmark = pytest.mark.slow
 
-PATIENCE = 60  # seconds for what must happen, far less than the lease and the node timeout
+WAIT_TIMEOUT = 60  # seconds to wait for an event, far less than the lease and the node timeout
 
 PROLOGUE = """
 import os, signal, sys
@@ -32,7 +32,7 @@ def make_a_renewal_due():
     set_offset_ns(2001 * 10**9)
 """
 
-FORK = """
+FORK_PROGRAM = """
 assert lock.acquire()
 renewal = lock.lease.renewal
 if os.fork() == 0:
@@ -46,14 +46,14 @@ assert lock.owned()
 lock.release()
 """
 
-INTERRUPTED = """
+INTERRUPT_PROGRAM = """
 try:
     lock.acquire()
 except KeyboardInterrupt:
     print("interrupted", lock.held)
 """
 
-EXIT = """
+EXIT_PROGRAM = """
 assert lock.acquire()
 make_a_renewal_due()
 input()
@@ -62,7 +62,7 @@ sys.exit(3)
 
 
 @contextmanager
-def running(code, node, engine_kind):
+def start_process(code, node, engine_kind):
     """Run the code in a process that has a renewed `lock` on the node."""
     command = [
         sys.executable,
@@ -83,19 +83,22 @@ def running(code, node, engine_kind):
 
 @pytest.mark.gate
 def test_the_parent_renews_after_a_fork(engine_kind, valkey):
-    with running(FORK, valkey, engine_kind) as process:
-        finish(process, 2 * PATIENCE)
+    with start_process(FORK_PROGRAM, valkey, engine_kind) as process:
+        finish(process, 2 * WAIT_TIMEOUT)
     assert not raw(valkey, "EXISTS", "name")
 
 
 @pytest.mark.gate
 def test_an_interrupt_does_not_wait_for_the_server_and_undoes_the_attempt(engine_kind):
-    with ScriptedNode(answer=lambda argv: None) as node, running(INTERRUPTED, node, engine_kind) as process:
-        (attempt,) = eventually(lambda: node.received("SET"), PATIENCE)
+    with (
+        ScriptedNode(answer=lambda argv: None) as node,
+        start_process(INTERRUPT_PROGRAM, node, engine_kind) as process,
+    ):
+        (attempt,) = eventually(lambda: node.received("SET"), WAIT_TIMEOUT)
         process.send_signal(signal.SIGINT)
 
-        assert finish(process, PATIENCE) == "interrupted False\n"
-        undo = eventually(lambda: node.received("EVAL"), PATIENCE)[0]
+        assert finish(process, WAIT_TIMEOUT) == "interrupted False\n"
+        undo = eventually(lambda: node.received("EVAL"), WAIT_TIMEOUT)[0]
         assert attempt.argv[2] in undo.argv
 
 
@@ -106,10 +109,10 @@ def test_an_exit_waits_for_neither_the_lease_nor_a_renewal(engine_kind):
 
     with (
         ScriptedNode(answer=by_name(SET=grant_but_never_renew, PING=PONG)) as node,
-        running(EXIT, node, engine_kind) as process,
+        start_process(EXIT_PROGRAM, node, engine_kind) as process,
     ):
-        eventually(lambda: len(node.received("SET")) > 1, PATIENCE)
-        assert process.communicate("\n", PATIENCE) == ("", "")
+        eventually(lambda: len(node.received("SET")) > 1, WAIT_TIMEOUT)
+        assert process.communicate("\n", WAIT_TIMEOUT) == ("", "")
         assert process.returncode == 3
 
 
@@ -117,14 +120,14 @@ def test_a_python_thread_renews_in_the_pure_engine(valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", 6000, renew=True, node_timeout=600, engine="pure")
     with lock:
         clock(2001)
-        eventually(lambda: lock.left() > 5000, PATIENCE)
+        eventually(lambda: lock.left() > 5000, WAIT_TIMEOUT)
         assert watchdogs("pure")
 
 
 @pytest.mark.gate
 def test_holding_the_gil_for_a_lease_loses_the_lock_in_the_pure_engine(valkey):
     lock = redbolt.Lock(valkey.url, "name", 1, renew=True, node_timeout=600, engine="pure")
-    assert lock.acquire(blocking_timeout=PATIENCE)
+    assert lock.acquire(blocking_timeout=WAIT_TIMEOUT)
 
     ctypes.PyDLL(None).usleep(1_100_000)  # a call through PyDLL keeps the GIL
     assert not lock.held

@@ -15,11 +15,11 @@ from tests.simulation.scene import Simulation
 from tests.simulation.turns import Turns
 from tests.simulation.world import Server
 
-T = 0.4
-TOLERANCE = 0.005  # for round trips and turns of the event loop
+NODE_TIMEOUT = 0.4
+TOLERANCE = 0.005  # for round trips and event loop iterations
 
 
-class Servers(Simulation):
+class SimulatedServers(Simulation):
     """Five independent servers, and a coroutine function that uses them."""
 
     def __init__(self):
@@ -33,13 +33,13 @@ class Servers(Simulation):
 
     def lock(self, servers, name="name", **options):
         nodes = [Node("127.0.0.1", server.port) for server in servers]
-        options = {"engine": "pure", "node_timeout": T, **options}
+        options = {"engine": "pure", "node_timeout": NODE_TIMEOUT, **options}
         if len(nodes) == 1:
             return redbolt.asyncio.Lock(nodes[0], name, 60, **options)
         return redbolt.asyncio.RedLock(nodes, name, 60, **options)
 
     @contextmanager
-    def takes(self, shortest, longest=None):
+    def assert_duration(self, shortest, longest=None):
         """Check that the block takes this many seconds, or any time between two limits."""
         started_ns = self.world.now
         yield
@@ -48,17 +48,17 @@ class Servers(Simulation):
 
 
 @pytest.fixture
-def scene():
-    return Servers()
+def scenario():
+    return SimulatedServers()
 
 
 def simulated(test):
-    """Run an async test in the virtual time of its `scene`."""
+    """Run an async test in the virtual time of its `scenario`."""
 
     @functools.wraps(test)
-    def run(scene, **parameters):
-        scene.script = functools.partial(test, scene=scene, **parameters)
-        scene.result(seed=0, mutant=None)
+    def run(scenario, **parameters):
+        scenario.script = functools.partial(test, scenario=scenario, **parameters)
+        scenario.result(seed=0, mutant=None)
 
     return run
 
@@ -71,49 +71,57 @@ def pause(servers):
 @pytest.mark.parametrize(("count", "stopped"), [(1, 1), (5, 3), (5, 5)])
 @pytest.mark.parametrize("wait", [0, 0.1, 3])
 @simulated
-async def test_an_acquire_without_a_quorum_ends_within_its_wait_and_t(count, stopped, wait, scene):
-    lock = scene.lock(scene.servers[:count])
-    pause(scene.servers[:stopped])
+async def test_acquire_without_a_quorum_fails_within_blocking_timeout_plus_node_timeout(
+    count, stopped, wait, scenario
+):
+    lock = scenario.lock(scenario.servers[:count])
+    pause(scenario.servers[:stopped])
 
-    with scene.takes(max(wait, T), wait + T), pytest.raises(NodesUnavailable):
+    with (
+        scenario.assert_duration(max(wait, NODE_TIMEOUT), wait + NODE_TIMEOUT),
+        pytest.raises(NodesUnavailable),
+    ):
         await lock.acquire(blocking=wait > 0, blocking_timeout=wait or None)
 
 
 @simulated
-async def test_a_multi_lock_needs_at_most_t_for_each_member(scene):
-    servers = scene.servers[:3]
-    lock = redbolt.asyncio.MultiLock(*[scene.lock([server]) for server in servers])
+async def test_multi_lock_release_takes_at_most_one_node_timeout_per_member(scenario):
+    servers = scenario.servers[:3]
+    lock = redbolt.asyncio.MultiLock(*[scenario.lock([server]) for server in servers])
     assert await lock.acquire()
     pause(servers)
 
-    with scene.takes(T, 3 * T), pytest.raises(ReleaseUnconfirmed):
+    with scenario.assert_duration(NODE_TIMEOUT, 3 * NODE_TIMEOUT), pytest.raises(ReleaseUnconfirmed):
         await lock.release()
 
 
 @simulated
-async def test_a_commit_without_an_answer_is_given_up_after_ten_seconds(scene):
-    server = scene.servers[0]
+async def test_a_commit_without_an_answer_is_given_up_after_ten_seconds(scenario):
+    server = scenario.servers[0]
 
-    with scene.takes(10, 10 + T), pytest.raises(ReleaseUnconfirmed, match="was written is not known"):
-        async with scene.lock([server]).transaction("key") as tx:
+    with (
+        scenario.assert_duration(10, 10 + NODE_TIMEOUT),
+        pytest.raises(ReleaseUnconfirmed, match="was written is not known"),
+    ):
+        async with scenario.lock([server]).transaction("key") as tx:
             tx["key"] = "value"
             server.pause()
 
 
 @simulated
-async def test_a_silent_server_delays_one_call_and_is_left_out_until_it_answers(scene):
-    lock = scene.lock(scene.servers[:3], quorum=3)
-    silent = scene.servers[0]
+async def test_a_silent_server_delays_one_call_and_is_left_out_until_it_answers(scenario):
+    lock = scenario.lock(scenario.servers[:3], quorum=3)
+    silent = scenario.servers[0]
     silent.pause()
-    with scene.takes(T), pytest.raises(NodesUnavailable, match="no answer within"):
+    with scenario.assert_duration(NODE_TIMEOUT), pytest.raises(NodesUnavailable, match="no answer within"):
         await lock.acquire(blocking=False)
 
     for _ in range(10):
-        with scene.takes(0), pytest.raises(NodesUnavailable):
+        with scenario.assert_duration(0), pytest.raises(NodesUnavailable):
             await lock.acquire(blocking=False)
 
     executed = []
-    silent.on_command = lambda peer, words: executed.append(words[0])
+    silent.on_command = lambda peer, arguments: executed.append(arguments[0])
     silent.resume()
     await asyncio.sleep(TOLERANCE)
     assert executed.count(b"SET") == 1
@@ -123,27 +131,27 @@ async def test_a_silent_server_delays_one_call_and_is_left_out_until_it_answers(
 
 @pytest.mark.parametrize(("node_timeout", "cost"), [(0.02, 0.01), (0.4, 0.1), (5, 0.25)])
 @simulated
-async def test_a_dropped_idle_connection_costs_a_quarter_of_t_once(node_timeout, cost, scene):
-    lock = scene.lock(scene.servers[:1], node_timeout=node_timeout)
+async def test_dropped_idle_connection_costs_a_quarter_of_the_node_timeout_once(node_timeout, cost, scenario):
+    lock = scenario.lock(scenario.servers[:1], node_timeout=node_timeout)
     assert await lock.acquire(blocking=False)
     await lock.release()
     await asyncio.sleep(56)
-    for connection in scene.servers[0].connections:
+    for connection in scenario.servers[0].connections:
         connection.stall()
 
     for seconds in (cost, 0):
-        with scene.takes(seconds):
+        with scenario.assert_duration(seconds):
             assert await lock.acquire(blocking=False)
             await lock.release()
 
 
 @pytest.mark.parametrize("grace", [None, 60])
 @simulated
-async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(grace, scene):
+async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(grace, scenario):
     """Two of three servers have the token. One of them restarts, and forms a quorum with the third."""
-    servers = scene.servers[:3]
-    first = scene.lock(servers, restart_grace=grace)
-    second = scene.lock(servers, restart_grace=grace, local_queue=False)
+    servers = scenario.servers[:3]
+    first = scenario.lock(servers, restart_grace=grace)
+    second = scenario.lock(servers, restart_grace=grace, local_queue=False)
     assert await first.acquire()
     await asyncio.sleep(1)
     Commands(servers[0])(b"DEL", b"name")
@@ -170,10 +178,10 @@ def play_turns_with(condition, runs):
 @pytest.mark.slow
 @pytest.mark.parametrize("outsiders", [0, 1])
 def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
-    def is_calm(run):
+    def is_fault_free(run):
         return run.fault == run.no_fault and len(run.servers) == 1 and run.outsiders == outsiders
 
-    for outcome in play_turns_with(is_calm, runs=2):
+    for outcome in play_turns_with(is_fault_free, runs=2):
         assert outcome.seen["turns counted"] >= 60
 
 
@@ -185,7 +193,7 @@ def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(s
 @pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize(("lost", "runs"), [(1, 3), (30, 1)])
-def test_lost_waiters_leave_the_lock_unused_within_the_limit(lost, runs):
+def test_dead_waiters_leave_the_lock_idle_only_for_a_bounded_time(lost, runs):
     def loses_waiters(run):
         return len(run.absent) == lost and len(run.servers) == 1 and not run.outsiders
 

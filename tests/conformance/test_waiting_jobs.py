@@ -9,9 +9,9 @@ import pytest
 
 import redbolt
 from tests.conformance.cases import rule
-from tests.conformance.scene import LIMIT
+from tests.conformance.scenario import TIMEOUT
 
-GRACE = 0.7  # seconds in which a call that does not wait shows it, even on a quorum
+GRACE = 0.7  # seconds within which a non-waiting call returns, even on a quorum
 YEARLY = {"cron": "0 2 1 1 *"}
 
 
@@ -20,11 +20,13 @@ def is_plain(lock_type):
 
 
 @pytest.fixture
-def call(scene, case):
+def call(scenario, case):
     """``call(body, **options)`` calls the job, as a function or as a coroutine."""
 
     def call_job(body, **options):
-        once = redbolt.once(scene.type.address(scene.servers), scene.name, otherwise="skipped", **options)
+        once = redbolt.once(
+            scenario.type.address(scenario.servers), scenario.name, otherwise="skipped", **options
+        )
         if case[2] == "threads":
             return once(body)()
 
@@ -44,18 +46,18 @@ class FirstRun:
         self._began, self._may_end = threading.Event(), threading.Event()
         self._fails = False
         self._call = background.submit(call, self._work, **options)
-        assert self._began.wait(LIMIT)
+        assert self._began.wait(TIMEOUT)
 
     def _work(self):
         self._began.set()
-        assert self._may_end.wait(LIMIT)
+        assert self._may_end.wait(TIMEOUT)
         if self._fails:
             raise KeyError("the job has failed")
 
     def end(self, *, fails):
         self._fails = fails
         self._may_end.set()
-        assert isinstance(self._call.exception(LIMIT), KeyError if fails else type(None))
+        assert isinstance(self._call.exception(TIMEOUT), KeyError if fails else type(None))
 
 
 @rule("direct", is_plain)
@@ -65,7 +67,7 @@ def test_a_waiting_call_runs_the_job_after_a_failure(call, background):
     assert not wait([second], GRACE).done
 
     first.end(fails=True)
-    assert second.result(LIMIT) == "ran"
+    assert second.result(TIMEOUT) == "ran"
     assert call(lambda: "ran", blocking_timeout="1h", **YEARLY) == "skipped"
 
 
@@ -76,7 +78,7 @@ def test_a_waiting_call_is_skipped_after_a_success(call, background):
     assert not wait([second], GRACE).done
 
     first.end(fails=False)
-    assert second.result(LIMIT) == "skipped"
+    assert second.result(TIMEOUT) == "skipped"
 
 
 @rule("direct", is_plain)

@@ -169,14 +169,14 @@ seen = set()
 def pytest_itemcollected(item):
     item.add_marker("timing")
 @pytest.fixture(autouse=True)
-def _forgetful_servers(request, _leaves_nothing, scene):
-    enter = scene.enter
+def _forgetful_servers(request, _leaves_nothing, scenario):
+    enter = scenario.enter
     def enter_and_forget(*entry):
-        visit = enter(*entry)
-        scene.servers.erase()
-        return visit
+        hold = enter(*entry)
+        scenario.servers.erase()
+        return hold
     if request.node.name not in seen:
-        scene.enter = enter_and_forget
+        scenario.enter = enter_and_forget
     seen.add(request.node.name)
 """
 
@@ -327,7 +327,7 @@ def test_stalls_stop_the_test_and_its_servers(tmp_path):
 def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(tmp_path, monkeypatch):
     (tmp_path / "rare_fault.py").write_text(RARE_FAULT)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    rule = "tests/conformance/test_conformance.py::test_a_block_begins_held_and_leaves_the_lock_free"
+    rule = "tests/conformance/test_conformance.py::test_lock_is_held_inside_a_block_and_free_afterwards"
     command = [
         sys.executable,
         "-m",

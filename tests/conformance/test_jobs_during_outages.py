@@ -9,12 +9,12 @@ import pytest
 import redbolt
 import redbolt.zookeeper
 from tests.conformance.cases import rule
-from tests.conformance.scene import LIMIT
+from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import ZooKeeperServers
 from tests.conformance.test_unanswered_release import proxies  # noqa: F401
 from tests.support.clients import eventually
 
-GRACE = 0.2  # seconds in which a call that gives up too early shows it
+GRACE = 0.2  # seconds to wait for a call that gives up too early
 
 
 def is_plain(lock_type):
@@ -22,10 +22,10 @@ def is_plain(lock_type):
 
 
 class Job:
-    """A function whose first run cuts its servers off as its last step."""
+    """A job whose first run disconnects its servers as its last step."""
 
-    def __init__(self, scene, fault_proxies, callers):
-        self.servers = scene.type.address(scene.servers)
+    def __init__(self, scenario, fault_proxies, callers):
+        self.servers = scenario.type.address(scenario.servers)
         self.runs = 0
         self.has_run = threading.Event()
         self._proxies = fault_proxies
@@ -54,25 +54,27 @@ class Job:
 
 
 @pytest.fixture
-def job(proxies, scene, case):  # noqa: F811
-    yield Job(scene, proxies, case[2])
+def job(proxies, scenario, case):  # noqa: F811
+    yield Job(scenario, proxies, case[2])
     redbolt.zookeeper.close()  # while the proxies still forward
     redbolt.close()
 
 
 @pytest.fixture
-def outlast(job, background, clock):
-    """``outlast(decorator, seconds)`` checks that the job runs once, despite an outage of that length."""
+def check_runs_once(job, background, clock):
+    """``check_runs_once(decorator, seconds)`` checks that the job runs once, despite an outage of that
+    length.
+    """
 
     def check(decorator, seconds):
         call = background.submit(job.call, decorator)
-        assert job.has_run.wait(LIMIT)
+        assert job.has_run.wait(TIMEOUT)
         wait([call], GRACE)
         clock(seconds)
         wait([call], GRACE)
         job.end_outage()
 
-        assert call.result(LIMIT) == 1
+        assert call.result(TIMEOUT) == 1
         job.call(decorator)
         assert job.runs == 1
 
@@ -80,23 +82,23 @@ def outlast(job, background, clock):
 
 
 @rule("direct", is_plain)
-def test_a_run_that_ends_in_an_outage_is_recorded(job, scene, outlast):
-    seconds = 2 if isinstance(scene.servers, ZooKeeperServers) else 14  # a session is shorter than a lease
-    outlast(redbolt.once(job.servers, scene.name, "24h"), seconds)
+def test_job_that_finishes_during_an_outage_is_recorded(job, scenario, check_runs_once):
+    seconds = 2 if isinstance(scenario.servers, ZooKeeperServers) else 14  # a session is shorter than a lease
+    check_runs_once(redbolt.once(job.servers, scenario.name, "24h"), seconds)
 
 
 @rule("quorum", lambda lock_type: lock_type.name == "Lock")
-def test_a_result_from_an_outage_is_stored(job, scene, outlast):
-    outlast(redbolt.idempotent(job.servers, scene.name), 21)
+def test_idempotent_result_computed_during_an_outage_is_stored(job, scenario, check_runs_once):
+    check_runs_once(redbolt.idempotent(job.servers, scenario.name), 21)
 
 
 @rule("direct", is_plain)
-def test_the_wait_to_record_a_run_ends(job, scene, background, clock):
-    call = background.submit(job.call, redbolt.once(job.servers, scene.name, "24h"))
-    assert job.has_run.wait(LIMIT)
+def test_job_stops_trying_to_record_its_run_when_the_lease_expires(job, scenario, background, clock):
+    call = background.submit(job.call, redbolt.once(job.servers, scenario.name, "24h"))
+    assert job.has_run.wait(TIMEOUT)
     wait([call], GRACE)
 
     clock(31)
-    eventually(call.done, 3 * LIMIT)
+    eventually(call.done, 3 * TIMEOUT)
     job.end_outage()
     assert isinstance(call.exception(), redbolt.ReleaseUnconfirmed | redbolt.LockLost)

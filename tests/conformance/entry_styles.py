@@ -1,4 +1,4 @@
-"""The ways to enter and leave a lock, each for threads and for tasks. They call ``body`` in between."""
+"""The styles of entering and leaving a lock, for threads and for tasks. Each calls ``body`` in between."""
 
 import asyncio
 from collections.abc import Callable
@@ -8,31 +8,31 @@ from types import FunctionType
 from typing import NamedTuple
 
 
-def statement(visit, body):
-    with visit.manager() as entered:
+def statement(hold, body):
+    with hold.manager() as entered:
         body(entered)
 
 
-async def async_statement(visit, body):
-    async with visit.manager() as entered:
+async def async_statement(hold, body):
+    async with hold.manager() as entered:
         await body(entered)
 
 
-def exit_stack(visit, body):
+def exit_stack(hold, body):
     with ExitStack() as stack:
-        body(stack.enter_context(visit.manager()))
+        body(stack.enter_context(hold.manager()))
 
 
-async def async_exit_stack(visit, body):
+async def async_exit_stack(hold, body):
     async with AsyncExitStack() as stack:
-        await body(await stack.enter_async_context(visit.manager()))
+        await body(await stack.enter_async_context(hold.manager()))
 
 
-def generator(visit, body):
+def generator(hold, body):
     """As a web framework runs a dependency: one thread begins the block, and another one ends it."""
 
     def dependency():
-        with visit.manager() as entered:
+        with hold.manager() as entered:
             yield entered
 
     steps = dependency()
@@ -44,9 +44,9 @@ def generator(visit, body):
             other.submit(next, steps, None).result()
 
 
-async def async_generator(visit, body):
+async def async_generator(hold, body):
     async def dependency():
-        async with visit.manager() as entered:
+        async with hold.manager() as entered:
             yield entered
 
     steps = dependency()
@@ -57,12 +57,12 @@ async def async_generator(visit, body):
         await asyncio.ensure_future(anext(steps, None))
 
 
-def decorator(visit, body):
-    return visit.decorated()(visit.name, body)
+def decorator(hold, body):
+    return hold.decorated_function()(hold.name, body)
 
 
-def calls(visit, body):
-    lock = visit.manager()
+def acquire_release(hold, body):
+    lock = hold.manager()
     assert lock.acquire()
     try:
         body(lock)
@@ -70,8 +70,8 @@ def calls(visit, body):
         lock.release()
 
 
-async def async_calls(visit, body):
-    lock = visit.manager()
+async def async_acquire_release(hold, body):
+    lock = hold.manager()
     assert await lock.acquire()
     try:
         await body(lock)
@@ -79,25 +79,25 @@ async def async_calls(visit, body):
         await lock.release()
 
 
-async def guard(visit, body):
-    lock = visit.manager()
+async def guard(hold, body):
+    lock = hold.manager()
     async with lock.guard():
         await body(lock)
 
 
-async def guard_in_block(visit, body):
-    async with visit.manager() as lock, lock.guard():
+async def guard_in_block(hold, body):
+    async with hold.manager() as lock, lock.guard():
         await body(lock)
 
 
-class Way(NamedTuple):
+class EntryStyle(NamedTuple):
     threads: Callable
     tasks: Callable
     needs: str = "locks"
-    fits: Callable = lambda lock_type: True
+    applies_to: Callable = lambda lock_type: True
 
     def with_larger_frames(self, slots):
-        """The same way with other frame sizes, so that other addresses of freed frames are used again."""
+        """Return this style with larger frames, so that different addresses of freed frames are reused."""
 
         def larger(code):
             return FunctionType(code.replace(co_stacksize=code.co_stacksize + slots), globals())
@@ -105,17 +105,17 @@ class Way(NamedTuple):
         return self._replace(threads=larger(self.threads.__code__), tasks=larger(self.tasks.__code__))
 
 
-STATEMENT = Way(statement, async_statement)
-EXIT_STACK = Way(exit_stack, async_exit_stack)
-DECORATOR = Way(decorator, decorator, "decorator", lambda lock_type: lock_type.make is None)
-GUARDS = [Way(None, guard), Way(None, guard_in_block)]
-WAYS = [
-    STATEMENT,
+WITH_STATEMENT = EntryStyle(statement, async_statement)
+EXIT_STACK = EntryStyle(exit_stack, async_exit_stack)
+DECORATOR = EntryStyle(decorator, decorator, "decorator", lambda lock_type: lock_type.make is None)
+GUARDS = [EntryStyle(None, guard), EntryStyle(None, guard_in_block)]
+ENTRY_STYLES = [
+    WITH_STATEMENT,
     EXIT_STACK,
     # As in redis-py, the token of a compat lock belongs to the thread.
-    Way(generator, async_generator, "moved blocks", lambda lock_type: lock_type.name != "compat"),
+    EntryStyle(generator, async_generator, "moved blocks", lambda lock_type: lock_type.name != "compat"),
     DECORATOR,
-    Way(calls, async_calls, fits=lambda lock_type: lock_type.block is None),
+    EntryStyle(acquire_release, async_acquire_release, applies_to=lambda lock_type: lock_type.block is None),
 ]
 
 
@@ -123,10 +123,10 @@ WAYS = [
 
 
 def in_new_tasks(stream):
-    """Turn a generator function into a way for tasks."""
+    """Turn a generator function into an entry style for tasks."""
 
-    async def run(visit, body):
-        steps = stream(visit, body)
+    async def run(hold, body):
+        steps = stream(hold, body)
         while await asyncio.ensure_future(anext(steps, False)):
             pass
 
@@ -134,15 +134,15 @@ def in_new_tasks(stream):
     return run
 
 
-async def statement_in_stream(visit, body):
-    async with visit.manager() as entered:
+async def statement_in_stream(hold, body):
+    async with hold.manager() as entered:
         yield True
         await body(entered)
         yield True
 
 
-async def calls_in_stream(visit, body):
-    lock = visit.manager()
+async def acquire_release_in_stream(hold, body):
+    lock = hold.manager()
     assert await asyncio.wait_for(lock.acquire(), 100)
     try:
         yield True
@@ -152,7 +152,7 @@ async def calls_in_stream(visit, body):
         await lock.release()
 
 
-async def context_manager_in_stream(visit, body):
+async def context_manager_in_stream(hold, body):
     async def acquire(lock):
         assert await lock.acquire()
 
@@ -165,14 +165,14 @@ async def context_manager_in_stream(visit, body):
             await lock.release()
 
     async with AsyncExitStack() as stack:
-        lock = await stack.enter_async_context(locked(visit.manager()))
+        lock = await stack.enter_async_context(locked(hold.manager()))
         yield True
         await body(lock)
         yield True
 
 
-async def guard_in_stream(visit, body):
-    lock = visit.manager()
+async def guard_in_stream(hold, body):
+    lock = hold.manager()
     async with lock.guard():
         yield True
         await body(lock)
@@ -180,8 +180,12 @@ async def guard_in_stream(visit, body):
 
 
 STREAMS = [
-    Way(None, in_new_tasks(statement_in_stream)),
-    Way(None, in_new_tasks(calls_in_stream), fits=lambda lock_type: lock_type.block is None),
-    Way(None, in_new_tasks(context_manager_in_stream), fits=lambda lock_type: lock_type.block is None),
+    EntryStyle(None, in_new_tasks(statement_in_stream)),
+    EntryStyle(
+        None, in_new_tasks(acquire_release_in_stream), applies_to=lambda lock_type: lock_type.block is None
+    ),
+    EntryStyle(
+        None, in_new_tasks(context_manager_in_stream), applies_to=lambda lock_type: lock_type.block is None
+    ),
 ]
-GUARDED_STREAM = Way(None, in_new_tasks(guard_in_stream))
+GUARDED_STREAM = EntryStyle(None, in_new_tasks(guard_in_stream))

@@ -6,11 +6,11 @@ from redbolt import LockLost
 from tests.conformance.cases import rule
 
 
-@rule(fits=lambda lock_type: "Multi" not in lock_type.class_name, features={"max_hold"})
-def test_lost_is_true_only_after_a_loss(scene, clock):
-    scene.use(max_hold=20)
-    lock = scene.kept_lock
-    with scene.caller() as holder:
+@rule(applies_to=lambda lock_type: "Multi" not in lock_type.class_name, features={"max_hold"})
+def test_lost_is_true_only_after_a_loss(scenario, clock):
+    scenario.use(max_hold=20)
+    lock = scenario.reused_lock
+    with scenario.caller() as holder:
         assert not holder.do(lambda: bool(lock.lost))
         assert holder.do(lock.acquire)
         released = holder.do(lambda: lock.lost)
@@ -20,7 +20,7 @@ def test_lost_is_true_only_after_a_loss(scene, clock):
 
         assert holder.do(lock.acquire)
         lost = holder.do(lambda: lock.lost)
-        scene.servers.wait_for_writes()
+        scenario.servers.wait_for_writes()
         clock(20)
         assert lost
         assert holder.do(lambda: bool(lock.lost))

@@ -15,10 +15,10 @@ from itertools import count
 import pytest
 
 from tests.conformance.cases import variants_on
+from tests.conformance.entry_styles import WITH_STATEMENT
 from tests.conformance.lock_types import BY_NAME, TYPES
-from tests.conformance.scene import Scene, Visit
+from tests.conformance.scenario import Hold, Scenario
 from tests.conformance.servers import DEPLOYMENTS
-from tests.conformance.ways import STATEMENT
 from tests.support.clients import eventually
 
 pytestmark = [
@@ -26,14 +26,14 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*use of fork.. may lead to deadlocks:DeprecationWarning"),
 ]
 PAUSE = 1.0  # seconds
-WORK = 0.003  # seconds inside a block
+WORK_SECONDS = 0.003  # seconds inside a block
 WAITS = 4  # after so many waits, the processes have found one another in the queue on the server
-LIMIT = 30
+TIMEOUT = 30
 
 
 def types_on(deployment):
     """The types that these servers have."""
-    return [one for one in TYPES if one.needs in deployment.offers]
+    return [one for one in TYPES if one.needs in deployment.capabilities]
 
 
 CASES = [
@@ -48,27 +48,27 @@ CASES = [
 ]
 
 
-class Board(ctypes.Structure):
-    """What the processes of a contest share. The holder has the first place in ``inside``."""
+class SharedState(ctypes.Structure):
+    """The state that the processes of a contest share. The holder has index 0 in ``inside``."""
 
     _fields_ = [
         ("inside", ctypes.c_bool * 8),
-        ("turns", ctypes.c_int),  # of the holder
+        ("hold_count", ctypes.c_int),  # how often the holder has asked for the lock
         ("is_paused", ctypes.c_bool),
         ("is_over", ctypes.c_bool),
         ("overlaps", ctypes.c_int),
     ]
 
 
-class Turn(Visit):
-    """A visit that calls ``work`` in its block."""
+class WorkingHold(Hold):
+    """A hold that calls ``work`` in its block."""
 
-    def __init__(self, scene, name, work):
-        super().__init__(scene, STATEMENT, False, name)
+    def __init__(self, scenario, name, work):
+        super().__init__(scenario, WITH_STATEMENT, False, name)
         self.work = work
 
     def body(self, lock):
-        with self._inside(lock):
+        with self._critical_section(lock):
             self.work()
 
     async def async_body(self, lock):
@@ -76,82 +76,83 @@ class Turn(Visit):
 
 
 class Contest:
-    """Processes that take turns with one lock, until the holder stops itself at the beginning of a block.
+    """Processes that contend for one lock, until the holder pauses itself at the beginning of a block.
 
     Args:
         waits: how often the holder finds the lock taken before that. With 0, it is the first to use the lock.
     """
 
     def __init__(self, lock_type, servers, callers, waits):
-        self.type, self.rival = lock_type, BY_NAME[lock_type.rival or lock_type.name]
+        self.type, self.contender_type = lock_type, BY_NAME[lock_type.contender_type or lock_type.name]
         self.servers, self.callers, self.waits = servers, callers, waits
         self.name = f"paused:{lock_type.name}:{waits}:"
-        self.board = Board.from_buffer(mmap.mmap(-1, ctypes.sizeof(Board)))
+        self.state = SharedState.from_buffer(mmap.mmap(-1, ctypes.sizeof(SharedState)))
         self.processes, self.resume_at = [], None
 
     def start(self):
-        self._fork(self.type, self._holder_turns)
-        for _ in range(self.rival.holders + 1):
-            self._fork(self.rival, self._rival_turns)
+        self._fork(self.type, self._holder_work)
+        for _ in range(self.contender_type.holders + 1):
+            self._fork(self.contender_type, self._contender_work)
 
-    def _fork(self, lock_type, turns):
-        place = len(self.processes)
+    def _fork(self, lock_type, work_items):
+        index = len(self.processes)
 
-        def visits(scene):
-            for work in turns(place):
-                yield (turn := Turn(scene, self.name, work))
-                if error := turn.ended.result():
+        def holds(scenario):
+            for work in work_items(index):
+                yield (hold := WorkingHold(scenario, self.name, work))
+                if error := hold.ended.result():
                     raise error
-                assert all(turn.held)
+                assert all(hold.held)
 
         def run():
-            with closing(Scene(lock_type, self.servers, {"locks"}, self.callers)) as scene:
-                scene.run(visits(scene))
+            with closing(Scenario(lock_type, self.servers, {"locks"}, self.callers)) as scenario:
+                scenario.run(holds(scenario))
 
         process = multiprocessing.get_context("fork").Process(target=run, name=self.name)
         process.start()
         self.processes.append(process)
 
-    def _work(self, place, pauses=False):
-        board = self.board
-        board.inside[place] = True
-        board.overlaps += sum(board.inside) > self.rival.holders
+    def _work(self, index, pauses=False):
+        state = self.state
+        state.inside[index] = True
+        state.overlaps += sum(state.inside) > self.contender_type.holders
         if pauses:
-            board.is_paused = True
+            state.is_paused = True
             signal.raise_signal(signal.SIGSTOP)
-            board.is_over = True
-        time.sleep(WORK)
-        board.inside[place] = False
+            state.is_over = True
+        time.sleep(WORK_SECONDS)
+        state.inside[index] = False
 
-    def _holder_turns(self, place):
+    def _holder_work(self, index):
         waits = 0
         while waits < self.waits:
-            self.board.turns += 1
-            deadline = time.monotonic() + 10 * WORK
+            self.state.hold_count += 1
+            deadline = time.monotonic() + 10 * WORK_SECONDS
             while (
-                not (is_taken := sum(self.board.inside) >= self.rival.holders) and time.monotonic() < deadline
+                not (is_taken := sum(self.state.inside) >= self.contender_type.holders)
+                and time.monotonic() < deadline
             ):
-                time.sleep(WORK / 10)
+                time.sleep(WORK_SECONDS / 10)
             waits += is_taken
             if waits < self.waits:
-                yield lambda: self._work(place)
-        yield lambda: self._work(place, pauses=True)
+                yield lambda: self._work(index)
+        yield lambda: self._work(index, pauses=True)
 
-    def _rival_turns(self, place):
-        """Rivals stay at most two turns ahead of the holder, since not every type of lock is fair."""
-        board = self.board
-        for turns in count():
-            while turns >= 2 * board.turns and not board.is_paused:
-                time.sleep(WORK / 10)
-            yield lambda: self._work(place)
-            if board.is_over:
+    def _contender_work(self, index):
+        """Contenders get at most two holds for each of the holder's, since not every lock type is fair."""
+        state = self.state
+        for hold_count in count():
+            while hold_count >= 2 * state.hold_count and not state.is_paused:
+                time.sleep(WORK_SECONDS / 10)
+            yield lambda: self._work(index)
+            if state.is_over:
                 return
 
-    def resume_in_time(self):
-        if self.resume_at is None and self.board.is_paused:
+    def resume_if_due(self):
+        if self.resume_at is None and self.state.is_paused:
             os.waitpid(self.processes[0].pid, os.WUNTRACED)
             self.resume_at = time.monotonic() + PAUSE
-        elif self.resume_at is not None and time.monotonic() >= self.resume_at and not self.board.is_over:
+        elif self.resume_at is not None and time.monotonic() >= self.resume_at and not self.state.is_over:
             os.kill(self.processes[0].pid, signal.SIGCONT)
 
     def exit_codes(self):
@@ -170,11 +171,11 @@ def check_pauses(lock_types, servers, callers, waits):
     def wait_until(condition):
         def is_met():
             for contest in contests:
-                contest.resume_in_time()
+                contest.resume_if_due()
             return condition()
 
         try:
-            eventually(is_met, LIMIT)
+            eventually(is_met, TIMEOUT)
         except AssertionError as error:
             error.add_note(f"exit codes: { {one.type.name: one.exit_codes() for one in contests} }")
             raise
@@ -183,19 +184,19 @@ def check_pauses(lock_types, servers, callers, waits):
         for lock_type in lock_types:
             contests.append(stack.enter_context(closing(Contest(lock_type, servers, callers, waits))))
             contests[-1].start()
-            wait_until(lambda: contests[-1].board.is_paused or any(contests[-1].exit_codes()))
+            wait_until(lambda: contests[-1].state.is_paused or any(contests[-1].exit_codes()))
         wait_until(lambda: all(None not in one.exit_codes() or any(one.exit_codes()) for one in contests))
-        assert [contest.type.name for contest in contests if contest.board.overlaps] == []
+        assert [contest.type.name for contest in contests if contest.state.overlaps] == []
         assert [contest.type.name for contest in contests if any(contest.exit_codes())] == []
 
 
 @pytest.mark.parametrize(("engine_kind", "case"), CASES)
-def test_a_pause_of_a_second_loses_nothing(servers, case):
+def test_holder_keeps_its_lock_through_a_one_second_process_pause(servers, case):
     _, lock_types, callers = case
     check_pauses(lock_types, servers, callers, waits=0)
 
 
 @pytest.mark.parametrize(("engine_kind", "case"), CASES)
-def test_a_pause_of_a_second_loses_nothing_after_a_wait_behind_other_processes(servers, case):
+def test_holder_keeps_a_contended_lock_through_a_one_second_process_pause(servers, case):
     _, lock_types, callers = case
     check_pauses(lock_types, servers, callers, WAITS)

@@ -1,0 +1,72 @@
+"""An asynchronous generator keeps its lock although each of its steps runs in a new task."""
+
+from redbolt import LockLost
+from tests.conformance.cases import rule
+from tests.conformance.entry_styles import GUARDED_STREAM, STREAMS
+from tests.conformance.scenario import TIMEOUT
+from tests.conformance.test_features import assert_remaining_time, lose_all_locks, members, use_fences
+from tests.support.clients import eventually
+
+TASKS = ["tasks"]
+
+
+def holds_in_streams(scenario):
+    """Enter each kind of stream. Afterwards, check that the stream held the lock until it released it."""
+    for style in STREAMS:
+        if style.applies_to(scenario.type):
+            hold = scenario.enter(style, True)
+            yield hold
+            assert not scenario.is_free(), hold
+            assert hold.leave() is None
+            assert all(hold.held), hold
+            eventually(scenario.is_free)
+
+
+@rule(callers=TASKS)
+def test_a_stream_holds_its_lock_until_its_release(scenario, caplog):
+    assert list(holds_in_streams(scenario))
+    assert not caplog.records
+
+
+@rule("keys", features={"extend", "renewal"}, callers=TASKS)
+def test_the_lease_of_a_stream_is_renewed_after_its_first_task_has_ended(scenario, clock):
+    for hold in holds_in_streams(scenario):
+        leases = hold.do(lambda lock: [member.lease for member in members(lock)])
+        scenario.servers.wait_for_writes()
+        clock(11)
+        eventually(lambda leases=leases: all(lease.left() > 20 for lease in leases), what="it is renewed")
+
+
+@rule(features={"re-entry"}, callers=TASKS)
+def test_a_stream_reenters_its_lock_in_a_later_step(scenario):
+    for hold in holds_in_streams(scenario):
+        other = scenario.lock(scenario.name)
+        assert hold.do(lambda _, other=other: other.acquire(blocking=False)), hold
+        hold.do(lambda _, other=other: other.release())
+
+
+@rule(features={"extend", "renewal"}, callers=TASKS)
+def test_a_stream_extends_its_lease_in_a_later_step(scenario):
+    for hold in holds_in_streams(scenario):
+        assert hold.do(lambda lock: lock.extend(200, replace_ttl=True)), hold
+        assert_remaining_time(scenario, hold, 200)
+
+
+@rule(features={"fence"}, callers=TASKS)
+def test_a_stream_reads_its_fence_in_a_later_step(scenario):
+    use_fences(scenario)
+    for hold in holds_in_streams(scenario):
+        assert all(hold.do(lambda lock: [member.fence for member in members(lock)])), hold
+
+
+@rule(features={"guard"}, callers=TASKS)
+def test_a_stream_watches_for_a_loss_in_a_later_step(scenario):
+    for hold in holds_in_streams(scenario):
+        assert not hold.do(lambda lock: lock.lost.is_set()), hold
+
+
+@rule("keys", features={"guard"}, callers=TASKS)
+def test_a_guard_cancels_a_later_step_of_its_stream_when_the_lock_is_lost(scenario, clock):
+    hold = scenario.enter(GUARDED_STREAM, True)
+    lose_all_locks(scenario, clock)
+    assert isinstance(hold.ended.result(TIMEOUT), LockLost)
