@@ -26,34 +26,35 @@ from redbolt._engine import Engine, choose, drivers, engine_for
 from redbolt._local import server_program
 from redbolt._waiting import wait_loop
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import APIS, Actors
 from tests.support.clients import (
     urls_of,
 )
+from tests.support.deployments import LOCK_TYPES, Deployment
 from tests.support.event_loops import LOOPS
 from tests.support.isolation import (
     SharedServers,
-    forget_earlier_tests,
     moved_clock,
     no_leaks,
+    reset_library_state,
     unchanged_signals,
 )
 from tests.support.proxy import FaultProxy
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.server_clock import ServerClock
-from tests.support.tasks import Tasks
-from tests.support.waiting import LOCK_TYPES, Deployment
+from tests.support.tasks import AsyncDeployment
 
-pytest_plugins = ["tests.support.selection", "tests.support.real_time", "tests.support.stalls"]
+pytest_plugins = ["tests.support.selection", "tests.support.timing_retries", "tests.support.stalls"]
 # Failed assertions in the helper modules of these folders show their values too.
 pytest.register_assert_rewrite(
     *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))
 )
 
-KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()  # for wheels without the native engine
+# For wheels without the native engine.
+ENGINE_KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()
 SERVERS = {"valkey": None, "redis": "redis-server"}
 
-# The path of a program that takes the place of both. All servers that the test process starts run it.
+# The path of a server binary that replaces both kinds. All servers that the test process starts use it.
 if _ONLY_SERVER := os.environ.get("REDBOLT_TEST_REDIS"):
     SERVERS["redis"] = _ONLY_SERVER
     server_program._embedded_server = lambda: _ONLY_SERVER
@@ -73,7 +74,7 @@ def pytest_report_header() -> list[str]:
     servers = [
         server_version(find_server(path)) for path in SERVERS.values() if path is None or shutil.which(path)
     ]
-    return [f"engines: {', '.join(map(_engine_line, KINDS))}", f"servers: {', '.join(servers)}"]
+    return [f"engines: {', '.join(map(_engine_line, ENGINE_KINDS))}", f"servers: {', '.join(servers)}"]
 
 
 # macOS allows a process 256 file descriptors by default. The tests are written for Linux's 1024.
@@ -87,7 +88,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=ENGINE_KINDS)
 def engine_kind(request: pytest.FixtureRequest) -> str:
     """Each engine in turn. A missing engine is an error, not a skip, so that its tests are never left out."""
     name: str = request.param
@@ -97,7 +98,7 @@ def engine_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def forced_engine(engine_kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each engine in turn, also for locks that name none."""
+    """Select each engine through the environment, so that it also applies to locks without ``engine=``."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
 
 
@@ -118,7 +119,7 @@ def server(request: pytest.FixtureRequest) -> str | None:
 
 
 @pytest.fixture(scope="session")
-def _five(server: str | None) -> Iterator[LocalNodes]:
+def _five_servers(server: str | None) -> Iterator[LocalNodes]:
     with LocalNodes(5, server=server) as nodes:
         yield nodes
 
@@ -135,17 +136,17 @@ def _used_servers() -> SharedServers:
 
 
 @pytest.fixture
-def nodes(_five: LocalNodes, _used_servers: SharedServers) -> LocalNodes:
+def nodes(_five_servers: LocalNodes, _used_servers: SharedServers) -> LocalNodes:
     """Five empty servers, of each kind in turn. A test may pause, kill and restart them."""
-    _used_servers.use(_five)
-    return _five
+    _used_servers.use(_five_servers)
+    return _five_servers
 
 
 @pytest.fixture
-def node(_five: LocalNodes, _used_servers: SharedServers) -> LocalNode:
+def node(_five_servers: LocalNodes, _used_servers: SharedServers) -> LocalNode:
     """The first of the `nodes`."""
-    _used_servers.use([_five[0]])
-    return _five[0]
+    _used_servers.use([_five_servers[0]])
+    return _five_servers[0]
 
 
 @pytest.fixture
@@ -168,23 +169,23 @@ def urls(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[str]:
     return urls_of(valkeys)[: request.param]
 
 
-def _proxy_before(target: LocalNode) -> Iterator[FaultProxy]:
-    with FaultProxy(target) as made:
-        yield made
-        made.heal()
+def _proxy_for(target: LocalNode) -> Iterator[FaultProxy]:
+    with FaultProxy(target) as fault_proxy:
+        yield fault_proxy
+        fault_proxy.clear_faults()
         redbolt.close()
 
 
 @pytest.fixture
 def proxy(valkey: LocalNode) -> Iterator[FaultProxy]:
     """A proxy in front of `valkey`."""
-    yield from _proxy_before(valkey)
+    yield from _proxy_for(valkey)
 
 
 @pytest.fixture
 def node_proxy(node: LocalNode) -> Iterator[FaultProxy]:
     """A proxy in front of `node`."""
-    yield from _proxy_before(node)
+    yield from _proxy_for(node)
 
 
 @pytest.fixture
@@ -193,18 +194,18 @@ def server_clock(node, monkeypatch):
     direct_url = LocalNode.url.fget
     with ServerClock(node) as clock:
         monkeypatch.setattr(
-            LocalNode, "url", property(lambda one: clock.url if one is node else direct_url(one))
+            LocalNode, "url", property(lambda target: clock.url if target is node else direct_url(target))
         )
         yield clock
 
 
 @pytest.fixture
 def actors(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Actors]:
-    """Threads, and also tasks for a test with `tests.support.actors.each_way`."""
-    way = getattr(request, "param", "threads")
-    made = Actors("tasks", engine_kind, loop_kind=way) if way == "uvloop" else Actors(way, engine_kind)
-    with closing(made):
-        yield made
+    """Threads, and also tasks for a test with `tests.support.actors.each_api`."""
+    api = getattr(request, "param", "threads")
+    actors = Actors("tasks", engine_kind, loop_kind=api) if api == "uvloop" else Actors(api, engine_kind)
+    with closing(actors):
+        yield actors
 
 
 @pytest.fixture(params=LOCK_TYPES)
@@ -212,32 +213,34 @@ def deployment(
     request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors: Actors
 ) -> Iterator[Deployment]:
     """The servers for each kind of lock in turn. Its locks are those of the `actors`."""
-    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
-        yield made
+    with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as deployment:
+        yield deployment
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def for_tasks(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
+def async_deployment(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes
+) -> Iterator[AsyncDeployment]:
     """Like `deployment`, for a test that runs in an event loop itself."""
-    with Tasks(request.param, engine_kind, list(valkeys)) as made:
-        yield made
+    with AsyncDeployment(request.param, engine_kind, list(valkeys)) as deployment:
+        yield deployment
 
 
 @pytest.fixture
-def plain(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `for_tasks`, but only for a `redbolt.asyncio.Lock`."""
-    with Tasks("Lock", engine_kind, list(valkeys)) as made:
-        yield made
+def plain_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[AsyncDeployment]:
+    """Like `async_deployment`, but only for a `redbolt.asyncio.Lock`."""
+    with AsyncDeployment("Lock", engine_kind, list(valkeys)) as deployment:
+        yield deployment
 
 
 @pytest.fixture
-def reentrant(engine_kind: str, valkeys: LocalNodes) -> Iterator[Tasks]:
-    """Like `for_tasks`, but only for a `redbolt.asyncio.ReentrantLock`."""
-    with Tasks("ReentrantLock", engine_kind, list(valkeys)) as made:
-        yield made
+def reentrant_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[AsyncDeployment]:
+    """Like `async_deployment`, but only for a `redbolt.asyncio.ReentrantLock`."""
+    with AsyncDeployment("ReentrantLock", engine_kind, list(valkeys)) as deployment:
+        yield deployment
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=APIS)
 def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
     """`Actors.lock_on`, for threads or for tasks. All callers share the lease, unless it is reentrant."""
     with closing(Actors(request.param, engine_kind)) as actors:
@@ -251,14 +254,14 @@ def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[
 
 @pytest.fixture(params=["threads", "tasks"])
 def api(request: pytest.FixtureRequest) -> str:
-    """Locks for threads, and those of `redbolt.asyncio`."""
+    """Each API: "threads" for `redbolt`, and "tasks" for `redbolt.asyncio`."""
     name: str = request.param
     return name
 
 
-@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=WAYS)
+@pytest.fixture(params=[redbolt, redbolt.asyncio], ids=APIS)
 def module(request: pytest.FixtureRequest) -> ModuleType:
-    """The module with the locks for threads, and that with the locks for tasks."""
+    """Each API module: `redbolt` and `redbolt.asyncio`."""
     return request.param
 
 
@@ -268,7 +271,7 @@ def task_lock(engine_kind: str, valkey: LocalNode) -> redbolt.asyncio.Lock:
 
 
 @pytest.fixture
-def silent() -> Iterator[ScriptedNode]:
+def unused_node() -> Iterator[ScriptedNode]:
     """A node that must not get any connection."""
     with ScriptedNode() as node:
         yield node
@@ -283,7 +286,7 @@ def socket_path() -> Iterator[str]:
 
 
 @pytest.fixture
-def quick_switches() -> Iterator[None]:
+def frequent_thread_switches() -> Iterator[None]:
     """Threads are switched a thousand times as often as usual."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(5e-6)
@@ -329,16 +332,18 @@ def clock() -> Iterator[Callable[[float], None]]:
 
 @pytest.fixture
 def untimed_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let only their number end a series of hand-offs, however slow the machine is."""
+    """Remove the time limit of a turn, so that only the hand-off count ends it, however slow the
+    machine is.
+    """
     monkeypatch.setattr("redbolt._waiting.queue.turn_limit_ns", lambda *_: 1 << 62)
 
 
 @pytest.fixture
-def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The length in seconds of each pause of an algorithm. Pauses end immediately, also those of a waiting
-    acquire, but the engines use the real clock.
+def backoffs(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Records each backoff, in seconds. Backoffs end immediately, including those of a waiting acquire, but
+    the engines use the real clock.
     """
-    taken: list[float] = []
+    delays: list[float] = []
     skipped_ns = 0
 
     def now_ns() -> int:
@@ -346,7 +351,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
     def skip(until_ns: int) -> bool:
         nonlocal skipped_ns
-        taken.append((until_ns - now_ns()) / 1e9)
+        delays.append((until_ns - now_ns()) / 1e9)
         skipped_ns = max(skipped_ns, until_ns - _clock.now_ns())
         return False
 
@@ -357,15 +362,15 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     monkeypatch.setattr(wait_loop, "now_ns", now_ns)
     monkeypatch.setattr(drivers.Wait, "wake_event", property(wake_event))
     monkeypatch.setattr(
-        drivers, "sleep_until", lambda until_ns: taken.append((until_ns - _clock.now_ns()) / 1e9)
+        drivers, "sleep_until", lambda until_ns: delays.append((until_ns - _clock.now_ns()) / 1e9)
     )
-    return taken
+    return delays
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _engines_loaded(_five_valkeys: LocalNodes) -> None:
     """Use both engines, so that the baseline includes their process-wide descriptors."""
-    for engine_kind in sorted({*KINDS, "pure"}):  # some tests use the pure engine in any case
+    for engine_kind in sorted({*ENGINE_KINDS, "pure"}):  # some tests use the pure engine in any case
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
         lock.release()
@@ -375,8 +380,8 @@ def _engines_loaded(_five_valkeys: LocalNodes) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _leaves_nothing(_used_servers: SharedServers) -> Iterator[None]:
+def _isolate_test(_used_servers: SharedServers) -> Iterator[None]:
     """Isolate each test from the others; see `tests.support.isolation`."""
-    forget_earlier_tests()
+    reset_library_state()
     with no_leaks(_used_servers), unchanged_signals():
         yield

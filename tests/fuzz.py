@@ -37,7 +37,7 @@ ARGS = {
     TYPE: (),
     TTL: (),
 }
-USUAL = (
+COMMON_REPLIES = (
     b"+OK\r\n",
     b":1\r\n",
     b":0\r\n",
@@ -47,10 +47,10 @@ USUAL = (
     b"$5\r\ntoken\r\n",
     b"+string\r\n",
 )
-LIMIT_NS = int(2e9 * SLACK)
+TIMEOUT_NS = int(2e9 * SLACK)
 
 
-def value(rng: random.Random, depth: int = 0) -> bytes:
+def random_value(rng: random.Random, depth: int = 0) -> bytes:
     """A random RESP value, usually a valid one."""
     kind = rng.choice(b"+-:$$,_#(=" if depth > 3 else b"+-:$$,_#(=**%~>|")
     if kind in b"+-":
@@ -75,19 +75,26 @@ def value(rng: random.Random, depth: int = 0) -> bytes:
         length = rng.choice((len(text), len(text), len(text), -1, -5, 1 << 33, len(text) + 1))
         return b"%c%d\r\n%b\r\n" % (kind, length, text)
     count = rng.choice((0, 1, 2, 3, -1, 1 << 40))
-    inside = [value(rng, depth + 1) for _ in range(max(0, min(count, 3)) * (2 if kind in b"%|" else 1))]
-    return b"%c%d\r\n%b" % (kind, count, b"".join(inside))
+    elements = [
+        random_value(rng, depth + 1) for _ in range(max(0, min(count, 3)) * (2 if kind in b"%|" else 1))
+    ]
+    return b"%c%d\r\n%b" % (kind, count, b"".join(elements))
 
 
-def answer(rng: random.Random) -> bytes:
+def random_reply(rng: random.Random) -> bytes:
     """The bytes of the reply in one case."""
     data = b"".join(
-        rng.choice(USUAL) if rng.random() < 0.5 else value(rng) for _ in range(rng.choice((1, 1, 2, 3)))
+        rng.choice(COMMON_REPLIES) if rng.random() < 0.5 else random_value(rng)
+        for _ in range(rng.choice((1, 1, 2, 3)))
     )
     while data and rng.random() < 0.3:
-        at = rng.randrange(len(data))
+        offset = rng.randrange(len(data))
         data = rng.choice(
-            (data[:at], data[:at] + bytes([rng.randrange(256)]) + data[at + 1 :], data[:at] + data[at:] * 2)
+            (
+                data[:offset],
+                data[:offset] + bytes([rng.randrange(256)]) + data[offset + 1 :],
+                data[:offset] + data[offset:] * 2,
+            )
         )
     return data
 
@@ -117,9 +124,9 @@ class Server(threading.Thread):
                 peer.shutdown(socket.SHUT_WR)
             except OSError:
                 pass  # the client has already closed the connection
-            threading.Thread(target=self._see_off, args=(peer,), daemon=True).start()
+            threading.Thread(target=self._drain, args=(peer,), daemon=True).start()
 
-    def _see_off(self, peer: socket.socket) -> None:
+    def _drain(self, peer: socket.socket) -> None:
         with peer:
             try:
                 while peer.recv(65536):
@@ -128,7 +135,7 @@ class Server(threading.Thread):
                 pass
 
 
-def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[int, str]:
+def send_command(engine_kind: str, path: Path, number: int, command: Command) -> tuple[int, str]:
     """Send a command with a new engine, and return its vote and the text of the vote."""
     name = path.with_name(
         f"{engine_kind} {number}"
@@ -137,9 +144,9 @@ def ask(engine_kind: str, path: Path, number: int, command: Command) -> tuple[in
     engine = engine_for((Node(path=str(name)),), engine_kind)
     votes = engine.votes()
     if command.is_attempt:
-        engine.attempt(votes, KEY, TOKEN, Settings(10_000, 1, 0, LIMIT_NS, command), ARGS[command])
+        engine.attempt(votes, KEY, TOKEN, Settings(10_000, 1, 0, TIMEOUT_NS, command), ARGS[command])
     else:
-        engine.request(votes, command, KEY, ARGS[command], 1, LIMIT_NS)
+        engine.request(votes, command, KEY, ARGS[command], 1, TIMEOUT_NS)
     return votes.outcomes()[0]
 
 
@@ -147,25 +154,29 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
     parser.add_argument("--seconds", type=float, default=30, help="how long; default 30")
     parser.add_argument("--seed", type=int, default=None, help="of the first case; default: the time")
-    wanted = parser.parse_args()
-    first = int(time.time()) if wanted.seed is None else wanted.seed
+    options = parser.parse_args()
+    first = int(time.time()) if options.seed is None else options.seed
     seen: Counter[str] = Counter()
-    end = time.monotonic() + wanted.seconds
+    end = time.monotonic() + options.seconds
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "s"
         server = Server(str(path))
         for seed in itertools.count(first):
             rng = random.Random(seed)
-            command, data = rng.choice(list(ARGS)), answer(rng)
-            cuts = sorted(rng.sample(range(len(data) + 1), min(len(data), rng.choice((0, 0, 1, 2, 5)))))
-            server.pieces = [data[start:stop] for start, stop in itertools.pairwise([0, *cuts, len(data)])]
-            said = {
-                engine_kind: ask(engine_kind, path, seed - first, command)
+            command, data = rng.choice(list(ARGS)), random_reply(rng)
+            split_offsets = sorted(
+                rng.sample(range(len(data) + 1), min(len(data), rng.choice((0, 0, 1, 2, 5))))
+            )
+            server.pieces = [
+                data[start:stop] for start, stop in itertools.pairwise([0, *split_offsets, len(data)])
+            ]
+            outcomes = {
+                engine_kind: send_command(engine_kind, path, seed - first, command)
                 for engine_kind in ("native", "pure")
             }
-            seen[("open", "yes", "no", "fault")[said["native"][0]]] += 1
-            if len({vote for vote, _ in said.values()} | {OPEN}) > 2:
-                print(f"seed {seed}: {command.name} was answered {server.pieces}, and that is {said}")
+            seen[("open", "yes", "no", "fault")[outcomes["native"][0]]] += 1
+            if len({vote for vote, _ in outcomes.values()} | {OPEN}) > 2:
+                print(f"seed {seed}: {command.name} was answered {server.pieces}, and that is {outcomes}")
                 return 1
             if seed % 100 == 0:
                 redbolt.close()

@@ -2,8 +2,8 @@
 
     python -m tests.installed native pure [arguments for pytest]
 
-The arguments name the engines that it must have; the native one must have TLS. Run it in a folder that has
-`tests` and `pyproject.toml`, but not the sources.
+The arguments name the engines that the installation must have; the native engine must support TLS. Run this
+in a folder that has `tests` and `pyproject.toml`, but not the sources.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TESTS = [
 ]
 
 
-def wrong_engines(wanted: list[str]) -> str:
+def find_engine_problem(wanted: list[str]) -> str:
     """What is wrong with the engines of this installation; empty if nothing is."""
     if Path(redbolt.__file__).is_relative_to(Path.cwd() / "src"):
         return f"this is not an installed redbolt, but {redbolt.__file__}"
@@ -43,14 +43,25 @@ def wrong_engines(wanted: list[str]) -> str:
 
 def main() -> int:
     wanted = [name for name in sys.argv[1:] if name in ENGINES]
-    others = [name for name in sys.argv[1:] if name not in ENGINES]
+    pytest_arguments = [name for name in sys.argv[1:] if name not in ENGINES]
     if not wanted:
         sys.exit(__doc__)
-    if wrong := wrong_engines(wanted):
-        sys.exit(wrong)
+    if problem := find_engine_problem(wanted):
+        sys.exit(problem)
     os.environ["REDBOLT_TEST_ENGINES"] = " ".join(wanted)
-    left_out = "not uvloop" if "native" in wanted else "not uvloop and not two_engines"
-    command = [sys.executable, "-m", "pytest", "-m", "not slow", "-k", left_out, "-q", *TESTS, *others]
+    keyword_filter = "not uvloop" if "native" in wanted else "not uvloop and not two_engines"
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-m",
+        "not slow",
+        "-k",
+        keyword_filter,
+        "-q",
+        *TESTS,
+        *pytest_arguments,
+    ]
     return subprocess.call(command)
 
 

@@ -10,12 +10,12 @@ import re
 import subprocess
 import sys
 
-__all__ = ["of_the_core"]
+__all__ = ["core_leaks"]
 
 _BLOCK = re.compile(r"^(?:Direct|Indirect) leak of .*?(?=^\s*$)", re.MULTILINE | re.DOTALL)
 
 
-def of_the_core(report: str) -> list[str]:
+def core_leaks(report: str) -> list[str]:
     """The leaks in a report whose memory was allocated by the core or by hiredis."""
     return [block for block in _BLOCK.findall(report) if re.search(r"#1 .*(?:_core|hiredis)", block)]
 
@@ -23,7 +23,7 @@ def of_the_core(report: str) -> list[str]:
 def main() -> int:
     argv = [sys.executable, "-m", "tests.support.programs.leaks", '["everything", {}]']
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
-    found = of_the_core(done.stderr)
+    found = core_leaks(done.stderr)
     if re.search(
         r"Traceback|ERROR: AddressSanitizer|runtime error", done.stderr
     ):  # the program did not finish

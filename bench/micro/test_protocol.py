@@ -20,7 +20,7 @@ from redbolt._redis import quorum as quorum_rules
 from redbolt._redis.commands import ACQUIRE, EXISTS, IS_OWNER, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, UNDECIDED, WAITING, YES
 from tests.support.resp import NIL, OK, error, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import handshake
 
 KEY, TOKEN, LEASE_MS = b"bench:micro", b"0" * 32, b"10000"

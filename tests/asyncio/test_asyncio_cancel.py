@@ -21,12 +21,12 @@ import redbolt.asyncio
 from redbolt import LockTimeout, NodesUnavailable
 from redbolt.asyncio import Lock, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.cancels.cell import PATHS, Cell
-from tests.support.cancels.operations import cells
+from tests.support.cancels.case import PATHS, CancelCase
+from tests.support.cancels.operations import cancel_cases
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import LOOPS, on_loop, soon
+from tests.support.event_loops import LOOPS, eventually_async, on_loop
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 CANCELS = int(os.environ.get("REDBOLT_CANCELS", "20"))
 """How many calls are cancelled for each combination of parameters."""
@@ -43,7 +43,7 @@ def proxies(_five_valkeys: LocalNodes) -> Iterator[Sequence[FaultProxy]]:
         proxy.close()
 
 
-@pytest.mark.parametrize(("lock_type", "operation"), cells(), ids=lambda word: word.replace(" ", "-"))
+@pytest.mark.parametrize(("lock_type", "operation"), cancel_cases(), ids=lambda word: word.replace(" ", "-"))
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("loop_kind", LOOPS)
 def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
@@ -55,11 +55,13 @@ def test_a_call_cancelled_at_any_await_leaves_nothing_behind(
     valkeys: LocalNodes,
     proxies: Sequence[FaultProxy],
 ) -> None:
-    cell = Cell(lock_type, operation, engine_kind, loop_kind, valkeys, proxies if path == "delayed" else ())
+    cell = CancelCase(
+        lock_type, operation, engine_kind, loop_kind, valkeys, proxies if path == "delayed" else ()
+    )
     for rounds in range(1, MAX_ROUNDS + 1):
         figures = cell.run(CANCELS)
         assert figures.cancels == rounds * CANCELS
-        if figures.under_way + figures.before > CANCELS / 3:
+        if figures.in_flight + figures.before_send > CANCELS / 3:
             return
     raise AssertionError(f"nothing was tested: {figures}")
 
@@ -75,7 +77,7 @@ def test_cancelled_release_that_never_reached_the_server_can_be_retried(
     async def use(loop_kind: str) -> None:
         lock = lock_factory(used_proxies, engine_kind)()
         assert await lock.acquire()
-        await soon(lambda: None not in values_on(servers), what="every server has the key")
+        await eventually_async(lambda: None not in values_on(servers), what="every server has the key")
         for proxy in used_proxies:
             proxy.hold("up")
         for _ in range(2):
@@ -90,10 +92,10 @@ def test_cancelled_release_that_never_reached_the_server_can_be_retried(
         again = asyncio.create_task(lock.release())
         await asyncio.sleep(0.01)
         for proxy in used_proxies:
-            proxy.heal()
+            proxy.clear_faults()
         await again
         assert lock.lease is None
-        await soon(lambda: values_on(servers) == {None}, 1, "the key is gone")
+        await eventually_async(lambda: values_on(servers) == {None}, 1, "the key is gone")
         async with lock:
             pass
         await redbolt.asyncio.close()
@@ -102,7 +104,7 @@ def test_cancelled_release_that_never_reached_the_server_can_be_retried(
         use(loop_kind=loop_kind)
     finally:
         for proxy in proxies:
-            proxy.heal()
+            proxy.clear_faults()
 
 
 # ---- bugs of other libraries, from their public bug reports ----
@@ -165,7 +167,7 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
             else:
                 assert not releasing.cancelled() or lock.lease is None
         assert unfinished > 10
-        await soon(lambda: [raw(server, "DBSIZE") for server in servers] == [0] * len(servers), 1)
+        await eventually_async(lambda: [raw(server, "DBSIZE") for server in servers] == [0] * len(servers), 1)
         await redbolt.asyncio.close()
 
     use(loop_kind=loop_kind)
@@ -279,7 +281,7 @@ def test_lock_is_released_when_its_block_is_cancelled(
                 async with asyncio.TaskGroup() as group:
                     group.create_task(body())
                     group.create_task(fail())
-        await soon(lambda: values_on(servers) == {None}, 0.1, "the key is gone")
+        await eventually_async(lambda: values_on(servers) == {None}, 0.1, "the key is gone")
         await redbolt.asyncio.close()
 
     use(loop_kind=loop_kind)
@@ -301,7 +303,7 @@ def test_blocking_timeout_distinguishes_a_held_lock_from_an_outage(
         assert await new_lock().acquire(blocking_timeout=0.5) is False
         took = time.monotonic() - started
         assert took >= 0.5
-        with check_of_time():
+        with timing_check():
             assert took < 0.5 + TOLERANCE
         with pytest.raises(LockTimeout):
             async with new_lock(blocking_timeout=0.1):

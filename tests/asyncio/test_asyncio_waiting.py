@@ -11,19 +11,19 @@ import redbolt
 from redbolt.asyncio import Lock, RedLock
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw, thread_count
-from tests.support.event_loops import soon, turns
+from tests.support.deployments import NAME, command_calls
+from tests.support.event_loops import eventually_async, run_loop_iterations
 from tests.support.requests import InBackground
 from tests.support.tasks import (
     AnyLock,
     AnyThreadLock,
-    Hand,
-    Tasks,
-    connections,
+    AsyncDeployment,
+    HolderTask,
+    connection_ids,
     in_tasks,
 )
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import nothing_left
-from tests.support.waiting import NAME, calls
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import assert_no_keys_left
 
 MAX_WAKE_DELAY = 1.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
@@ -47,14 +47,19 @@ def start_waiter(lock: AnyLock) -> asyncio.Task[float]:
 
 
 @in_tasks
-async def test_channel_and_tracking_waiters_work_in_the_same_loop(reentrant: Tasks) -> None:
+async def test_channel_and_tracking_waiters_work_in_the_same_loop(
+    reentrant_deployment: AsyncDeployment,
+) -> None:
     """Each waiting mode has its own key tracker."""
     for name in ("a", "b"):
-        reentrant.take(name=name)
-    waiting = [start_waiter(reentrant.lock("a", waiting="channel")), start_waiter(reentrant.lock("b"))]
-    await reentrant.hears(1)
+        reentrant_deployment.take(name=name)
+    waiting = [
+        start_waiter(reentrant_deployment.lock("a", waiting="channel")),
+        start_waiter(reentrant_deployment.lock("b")),
+    ]
+    await reentrant_deployment.wait_until_listening(1)
     for name in ("b", "a"):
-        freed = reentrant.free(name)
+        freed = reentrant_deployment.free(name)
         assert await waiting.pop() - freed < MAX_WAKE_DELAY
 
 
@@ -62,14 +67,16 @@ async def test_channel_and_tracking_waiters_work_in_the_same_loop(reentrant: Tas
 
 
 @in_tasks
-async def test_waiters_acquire_after_a_server_restart(plain: Tasks, loop_kind: str) -> None:
+async def test_waiters_acquire_after_a_server_restart(
+    plain_deployment: AsyncDeployment, loop_kind: str
+) -> None:
     """The waiters acquire the lock, since its key is gone, and can be notified again afterwards."""
     names = [f"name {number}" for number in range(5)]
     for name in names:
-        plain.take(name=name)
-    waiting = [start_waiter(plain.lock(name)) for name in names for _ in range(2)]
-    await soon(lambda: plain.looks() >= 5)
-    server = plain.servers[0]
+        plain_deployment.take(name=name)
+    waiting = [start_waiter(plain_deployment.lock(name)) for name in names for _ in range(2)]
+    await eventually_async(lambda: plain_deployment.ttl_query_count() >= 5)
+    server = plain_deployment.servers[0]
     assert isinstance(server, LocalNode)
     server.kill()
     await asyncio.sleep(0.05)
@@ -78,10 +85,10 @@ async def test_waiters_acquire_after_a_server_restart(plain: Tasks, loop_kind: s
     started = time.monotonic()
     await asyncio.gather(*waiting)
     assert time.monotonic() - started < 3 * SLACK
-    with Tasks("Lock", plain.engine_kind, [server]) as again:
+    with AsyncDeployment("Lock", plain_deployment.engine_kind, [server]) as again:
         again.take()
         waiter = start_waiter(again.lock())
-        await again.hears()
+        await again.wait_until_listening()
         freed = again.free()
         assert await waiter - freed < MAX_WAKE_DELAY
 
@@ -94,26 +101,26 @@ async def test_waiters_acquire_while_the_notifying_server_is_paused(
 ) -> None:
     """The paused server is the one that sends the notifications."""
     node_timeout = 0.2 * SLACK
-    with Tasks("RedLock", engine_kind, list(valkeys)) as for_tasks:
-        paused_server = for_tasks.in_order()[0]
+    with AsyncDeployment("RedLock", engine_kind, list(valkeys)) as async_deployment:
+        paused_server = async_deployment.in_order()[0]
         assert isinstance(paused_server, LocalNode)
-        for_tasks.take()
-        waiting = [start_waiter(for_tasks.lock(node_timeout=node_timeout)) for _ in range(3)]
-        await for_tasks.hears()
+        async_deployment.take()
+        waiting = [start_waiter(async_deployment.lock(node_timeout=node_timeout)) for _ in range(3)]
+        await async_deployment.wait_until_listening()
         paused_server.pause()
-        for server in for_tasks.servers:
+        for server in async_deployment.servers:
             if server is not paused_server:
                 raw(server, "DEL", NAME)
         started = time.monotonic()
         await asyncio.gather(*waiting)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 10 * node_timeout + MAX_WAKE_DELAY
-        async with for_tasks.lock(node_timeout=node_timeout) as lock:
-            waiter = Hand(for_tasks.lock(node_timeout=node_timeout))
-            await waiter.in_line()
+        async with async_deployment.lock(node_timeout=node_timeout) as lock:
+            waiter = HolderTask(async_deployment.lock(node_timeout=node_timeout))
+            await waiter.wait_until_queued()
             assert lock.held
-        await waiter.inside()
-        assert await waiter.let_go()
+        await waiter.wait_until_held()
+        assert await waiter.start_release()
         paused_server.resume()
 
 
@@ -123,60 +130,66 @@ async def test_waiters_acquire_while_the_notifying_server_is_paused(
 @pytest.mark.slow
 @pytest.mark.timing
 @in_tasks
-async def test_thousands_of_waiters_share_one_tracking_connection(plain: Tasks) -> None:
+async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployment: AsyncDeployment) -> None:
     """Each task waits for a name of its own, and all are woken."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    server, names = plain.servers[0], [f"name {number}" for number in range(WAITER_COUNT)]
-    async with plain.lock("warm up"):
+    server, names = plain_deployment.servers[0], [f"name {number}" for number in range(WAITER_COUNT)]
+    async with plain_deployment.lock("warm up"):
         pass
-    before, threads = connections(server), thread_count()
-    plain.stranger.ask(*[["SET", name, "taken", "PX", 600_000] for name in names])
+    before, threads = connection_ids(server), thread_count()
+    plain_deployment.other_client.ask(*[["SET", name, "taken", "PX", 600_000] for name in names])
     raw(server, "CONFIG", "RESETSTAT")
     started = time.monotonic()
     # With so many tasks, one iteration of the loop can take seconds.
-    waiting = [start_waiter(plain.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names]
-    await turns(5)
+    waiting = [
+        start_waiter(plain_deployment.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names
+    ]
+    await run_loop_iterations(5)
     time.sleep(0.2)  # blocks the loop, so that all replies come at once
-    await soon(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= WAITER_COUNT, 30)
-    more = connections(server, before)
+    await eventually_async(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= WAITER_COUNT, 30)
+    more = connection_ids(server, before)
     assert len(more) == 1, "one watch for all of them"
     assert thread_count() <= threads
     assert not any(task.done() for task in waiting)
-    plain.stranger.ask(*[["DEL", name] for name in names])
+    plain_deployment.other_client.ask(*[["DEL", name] for name in names])
     await asyncio.wait_for(asyncio.gather(*waiting), 20 * SLACK)
-    assert len(connections(server, before)) == 1
-    stats = calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
-    with check_of_time():
+    assert len(connection_ids(server, before)) == 1
+    stats = command_calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
+    with timing_check():
         assert stats < (18 + 4 * (time.monotonic() - started)) * WAITER_COUNT, "nobody storms"
-    await soon(lambda: raw(server, "DBSIZE") == 0)
+    await eventually_async(lambda: raw(server, "DBSIZE") == 0)
 
 
 @pytest.mark.slow
 @in_tasks
-async def test_hundreds_of_channel_waiters_share_one_connection(reentrant: Tasks) -> None:
+async def test_hundreds_of_channel_waiters_share_one_connection(
+    reentrant_deployment: AsyncDeployment,
+) -> None:
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    server, names = reentrant.servers[0], [f"name {number}" for number in range(200)]
-    async with reentrant.lock("warm up"):
+    server, names = reentrant_deployment.servers[0], [f"name {number}" for number in range(200)]
+    async with reentrant_deployment.lock("warm up"):
         pass
-    before = connections(server)
+    before = connection_ids(server)
     for name in names:
-        reentrant.take(name=name, ttl_ms=600_000)
-    waiting = [start_waiter(reentrant.lock(name, waiting="channel")) for name in names]
-    await soon(lambda: len(raw(server, "PUBSUB", "CHANNELS")) == 200, 20)
-    assert len(connections(server, before)) == 1
+        reentrant_deployment.take(name=name, ttl_ms=600_000)
+    waiting = [start_waiter(reentrant_deployment.lock(name, waiting="channel")) for name in names]
+    await eventually_async(lambda: len(raw(server, "PUBSUB", "CHANNELS")) == 200, 20)
+    assert len(connection_ids(server, before)) == 1
     for name in names:
-        reentrant.free(name)
+        reentrant_deployment.free(name)
     await asyncio.wait_for(asyncio.gather(*waiting), 20 * SLACK)
-    nothing_left([server])
+    assert_no_keys_left([server])
 
 
 @pytest.mark.slow
 @in_tasks
-async def test_tasks_share_one_connection_to_each_node(for_tasks: Tasks, loop_kind: str) -> None:
-    before = [connections(server) for server in for_tasks.servers]
+async def test_tasks_share_one_connection_to_each_node(
+    async_deployment: AsyncDeployment, loop_kind: str
+) -> None:
+    before = [connection_ids(server) for server in async_deployment.servers]
 
     async def work(number: int) -> None:
-        async with for_tasks.lock(f"name {number}") as lock:
+        async with async_deployment.lock(f"name {number}") as lock:
             assert await lock.extend(5)
             assert await lock.owned()
             arrived.append(number)
@@ -189,11 +202,12 @@ async def test_tasks_share_one_connection_to_each_node(for_tasks: Tasks, loop_ki
     working = [asyncio.create_task(work(number)) for number in range(100)]
     await all_holding.wait()
     found = [
-        connections(server, existing) for server, existing in zip(for_tasks.servers, before, strict=True)
+        connection_ids(server, existing)
+        for server, existing in zip(async_deployment.servers, before, strict=True)
     ]
-    assert [len(one) for one in found] == [1] * len(for_tasks.servers)
+    assert [len(one) for one in found] == [1] * len(async_deployment.servers)
     await asyncio.gather(*working)
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 class Account:
@@ -227,23 +241,25 @@ class Account:
 @pytest.mark.slow
 @pytest.mark.parametrize("local_queue", [True, False], ids=["line", "no line"])
 @in_tasks
-async def test_tasks_and_threads_lose_no_updates_under_one_lock(for_tasks: Tasks, local_queue: bool) -> None:
+async def test_tasks_and_threads_lose_no_updates_under_one_lock(
+    async_deployment: AsyncDeployment, local_queue: bool
+) -> None:
     account = Account()
     options = {"timeout": 20, "sleep": 0.1, "local_queue": local_queue}
 
     def work() -> None:
-        lock = for_tasks.thread_lock(**options)  # type: ignore[arg-type]
+        lock = async_deployment.thread_lock(**options)  # type: ignore[arg-type]
         for _ in range(10):
             account.add_in_thread(lock)
 
     threads = [InBackground(work) for _ in range(4)]
-    lock = for_tasks.lock(**options)  # type: ignore[arg-type]
+    lock = async_deployment.lock(**options)  # type: ignore[arg-type]
     for _ in range(2):
         await asyncio.gather(*[account.add(lock) for _ in range(20)])
     for thread in threads:
         await asyncio.to_thread(thread.result, 30)
     assert account.count == 80
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 def test_sync_and_async_locks_share_their_wait_queue(engine_kind: str, valkeys: LocalNodes) -> None:

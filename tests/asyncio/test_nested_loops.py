@@ -11,7 +11,7 @@ import pytest
 import redbolt.asyncio
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, raw
-from tests.support.lock_uses import visit
+from tests.support.lock_uses import enter_and_exit_async
 
 T = TypeVar("T")
 NAMES = [f"name {number}" for number in range(5)]
@@ -61,7 +61,7 @@ def test_task_holding_a_lock_can_use_another_lock_in_a_nested_loop(make, valkey:
         found = []
         for name in NAMES:
             async with make(name):
-                found.append(run_inside(visit(make("inner"))))
+                found.append(run_inside(enter_and_exit_async(make("inner"))))
         return found
 
     assert run(work()) == ([True] * len(NAMES), [])
@@ -84,7 +84,7 @@ def test_tasks_woken_by_the_same_replies_continue_inside_a_nested_loop(make, val
         done.add(name)
 
     async def work() -> None:
-        await visit(make("connected"))
+        await enter_and_exit_async(make("connected"))
         await asyncio.gather(*map(hold, NAMES))
 
     assert run(work()) == (None, [])

@@ -13,7 +13,7 @@ from redbolt.asyncio import Lock, Stock
 from redbolt.local import LocalNodes
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
-from tests.support.tls import Certificate, TlsFront
+from tests.support.tls import Certificate, TlsProxy
 
 TASKS = 50
 ONE_REPLICA = {"replicas": 1, "replica_timeout": 10, "node_timeout": 10}
@@ -227,5 +227,5 @@ def test_wait_command_is_shared_over_tls(primary, engine_kind, tmp_path):
         assert await acquire_all(locks(url, engine_kind, ONE_REPLICA)) == [True] * TASKS
         assert waits.count == 1
 
-    with TlsFront(primary, Certificate(tmp_path)) as front:
+    with TlsProxy(primary, Certificate(tmp_path)) as front:
         asyncio.run(main(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}"))

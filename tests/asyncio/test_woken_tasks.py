@@ -10,9 +10,9 @@ import redbolt.asyncio
 from redbolt._engine import engine_for
 from redbolt._redis.quorum import GRANTED
 from tests.support.clients import SLACK, raw
-from tests.support.event_loops import Asker, soon
+from tests.support.event_loops import LoopClient, eventually_async
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import expect, send, wait
 
 pytestmark = pytest.mark.every_case
@@ -95,17 +95,17 @@ def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
     async def main():
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: loop_errors.append(str(context["exception"])))
-        client = Asker(engine_for((redbolt.Node.from_url(node.url),), "native"))
+        client = LoopClient(engine_for((redbolt.Node.from_url(node.url),), "native"))
         first = client.attempt(b"first", limit=20)
         woken = []
         first.future.add_done_callback(woken.append)
         client.attempt(b"second", limit=20).future.add_done_callback(print)
-        await soon(lambda: len(node.received()) == 2)
+        await eventually_async(lambda: len(node.received()) == 2)
 
         loop.call_soon = fail_once
         proceed.set()
         try:
-            await soon(lambda: woken)
+            await eventually_async(lambda: woken)
         finally:
             client.close()
             client.engine.close()

@@ -11,7 +11,7 @@ import redis
 import redbolt
 from redbolt import Node, NodesUnavailable, admin
 from redbolt.local import LocalNodes, isolated_locks
-from tests.support.clients import PATIENT
+from tests.support.clients import LONG_NODE_TIMEOUT
 
 
 class CustomConnection(redis.Connection):
@@ -30,13 +30,13 @@ SERVER_FORMS = {
 
 
 def make_job(servers, **options):
-    return redbolt.once(servers, "report", "24h", node_timeout=PATIENT, **options)(lambda: True)
+    return redbolt.once(servers, "report", "24h", node_timeout=LONG_NODE_TIMEOUT, **options)(lambda: True)
 
 
 @pytest.mark.parametrize("form", SERVER_FORMS)
 def test_who_and_ls_find_a_lock_and_reset_makes_a_job_due(valkey, form):
     servers, job = SERVER_FORMS[form](valkey.url), make_job(valkey.url, prefix="shop:")
-    with redbolt.Lock(valkey.url, "order", prefix="shop:", node_timeout=PATIENT):
+    with redbolt.Lock(valkey.url, "order", prefix="shop:", node_timeout=LONG_NODE_TIMEOUT):
         [held] = admin.who(servers, "order", prefix="shop:")
         assert (held.name, held.kind, held.pid) == ("shop:order", "lock", os.getpid())
         assert admin.who(servers, "order")[0].kind is None
@@ -49,7 +49,7 @@ def test_who_and_ls_find_a_lock_and_reset_makes_a_job_due(valkey, form):
 
 @pytest.mark.parametrize("prefix", ["*", "?", "[a]", "\\"])
 def test_ls_treats_wildcards_in_the_prefix_literally(valkey, prefix):
-    locks = redbolt.connect(valkey.url, node_timeout=PATIENT)
+    locks = redbolt.connect(valkey.url, node_timeout=LONG_NODE_TIMEOUT)
     with locks.lock("ax"), locks.lock("x"), locks.lock(f"{prefix}x"):
         assert [held.name for held in admin.ls(valkey.url, "x", prefix=prefix)] == [f"{prefix}x"]
 

@@ -23,8 +23,8 @@ from redbolt._cli.commands import cli
 from redbolt._cli.parameters import Url
 from redbolt._holders import with_statements
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.rivals import Rivals
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.contenders import Contenders
 
 UUID = "3f2b8c1e-5a47-4d09-9b6e-0c1d2e3f4a5b"
 
@@ -52,21 +52,21 @@ def test_who_reports_a_free_lock_or_its_holder(run_cli, valkey: LocalNode) -> No
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
 def test_who_counts_waiters_and_ls_omits_their_queue(run_cli, valkey: LocalNode, lock_type) -> None:
-    with Rivals("threads", None, [valkey]) as contenders:
+    with Contenders("threads", None, [valkey]) as contenders:
         contenders.lock_type = lock_type
         queue = [contenders.holder(), contenders.waiter(), contenders.waiter()]
         assert ", 2 waiting" in run_cli("who", "name").output
         assert json.loads(run_cli("ls", "--json").output)["name"] == "name"
-        contenders.serve(*queue)
+        contenders.assert_served_in_order(*queue)
 
 
 def test_who_counts_the_first_waiter_behind_another_library(run_cli, valkey: LocalNode) -> None:
-    with Rivals("threads", None, [valkey]) as contenders:
+    with Contenders("threads", None, [valkey]) as contenders:
         raw(valkey, "SET", "name", UUID)
         waiter = contenders.waiter()
         assert json.loads(run_cli("who", "name", "--json").output)["waiting"] == 1
         raw(valkey, "DEL", "name")
-        contenders.serve(waiter)
+        contenders.assert_served_in_order(waiter)
 
 
 def test_who_describes_fair_locks_write_locks_and_other_keys(run_cli, valkey: LocalNode) -> None:
@@ -129,7 +129,7 @@ def test_ls_lists_the_other_servers_if_one_server_is_down(run_cli, valkeys: Loca
     """An unreachable first server must not hide the locks on the others."""
     valkeys[0].kill()
     nodes = [part for node in valkeys for part in ("--node", node.url)]
-    with redbolt.RedLock([node.url for node in valkeys], "order:17", 10, node_timeout=PATIENT):
+    with redbolt.RedLock([node.url for node in valkeys], "order:17", 10, node_timeout=LONG_NODE_TIMEOUT):
         result = run_cli("ls", *nodes)
     assert result.exit_code == 0
     assert "refused" in result.output

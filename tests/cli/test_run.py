@@ -19,7 +19,7 @@ import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.processes import is_running
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TIMEOUT = 20 * SLACK
 
@@ -44,7 +44,7 @@ def start_run(*arguments: str, **options: Any) -> Iterator[subprocess.Popen[str]
     ) as run:
         try:
             assert run.stdout is not None
-            with check_of_time():
+            with timing_check():
                 assert run.stdout.readline() == "begun\n", run.stderr and run.stderr.read()
             yield run
         finally:
@@ -139,7 +139,7 @@ def test_command_is_killed_before_lease_expiry_if_the_server_stalls(monkeypatch:
             began = time.monotonic()
             assert run.wait(TIMEOUT) == 70
             nodes[0].resume()
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
 
 

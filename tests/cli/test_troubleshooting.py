@@ -19,10 +19,10 @@ import redbolt
 import redbolt.sql
 from redbolt._cli import commands
 from redbolt.local import LocalNodes
-from tests.support.clients import PATIENT, eventually, our_sockets, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw, sockets_to_port
 from tests.support.command_line import invoke
+from tests.support.contenders import Contenders
 from tests.support.databases import postgresql  # noqa: F401
-from tests.support.rivals import Rivals
 
 PAGE = (Path(__file__).parents[2] / "docs" / "troubleshooting.md").read_text(encoding="utf-8")
 ARTICLES = [f"article number {number}" for number in range(20)]
@@ -43,11 +43,11 @@ def run_step(url, command, *more):
 
 
 def new_lock(url, name="name", timeout=40, **options):
-    return redbolt.Lock(url, name, timeout, node_timeout=PATIENT, **options)
+    return redbolt.Lock(url, name, timeout, node_timeout=LONG_NODE_TIMEOUT, **options)
 
 
 def run_job(url, work=lambda: None):
-    redbolt.once(url, "name", every=3600, node_timeout=PATIENT)(work)()
+    redbolt.once(url, "name", every=3600, node_timeout=LONG_NODE_TIMEOUT)(work)()
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +135,7 @@ def test_a_lock_that_an_open_transaction_has_verified_looks_free(postgresql):  #
 
 
 def test_unlock_does_not_claim_to_free_a_permit(valkey):
-    with redbolt.Semaphore(valkey.url, "name", permits=1, node_timeout=PATIENT):
+    with redbolt.Semaphore(valkey.url, "name", permits=1, node_timeout=LONG_NODE_TIMEOUT):
         done = invoke(valkey.url, "unlock", "name", "--yes", "--force")
         assert (done.exit_code, raw(valkey, "GET", "name")) == (1, b"0")
         assert "nothing was freed: it is a semaphore" in done.stdout
@@ -145,7 +145,7 @@ def test_unlock_does_not_claim_to_free_a_permit(valkey):
 
 
 def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
-    semaphore = redbolt.Semaphore(valkey.url, "name", permits=3, node_timeout=PATIENT)
+    semaphore = redbolt.Semaphore(valkey.url, "name", permits=3, node_timeout=LONG_NODE_TIMEOUT)
     raw(valkey, "SET", "name", 1)
     raw(valkey, "ZADD", "{name}:timeout", 1, "of a dead holder", 2, "of another")
     seconds = int(raw(valkey, "TIME")[0])
@@ -162,7 +162,7 @@ def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
 def test_unlock_keeps_a_semaphore_whose_permits_it_may_not_examine(private_server):
     raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-zcount")
     url = private_server.url.replace("//", "//clerk:secret@")
-    with redbolt.Semaphore(private_server.url, "name", permits=1, node_timeout=PATIENT):
+    with redbolt.Semaphore(private_server.url, "name", permits=1, node_timeout=LONG_NODE_TIMEOUT):
         assert "nothing was freed" in run_step(url, "unlock NAME", "--yes", "--force")
 
 
@@ -218,7 +218,9 @@ def test_lock_lost_in_a_failover_is_logged(private_server, valkey, proxy, clock,
     with suppress(redbolt.LockLost), new_lock(proxy.url):
         proxy.redirect(private_server)  # the new primary has not got the lock
         raw(valkey, "CLIENT", "KILL", "TYPE", "normal")
-        eventually(lambda: all(map(is_closed_by_peer, our_sockets(proxy.port))), what="the hang-up arrives")
+        eventually(
+            lambda: all(map(is_closed_by_peer, sockets_to_port(proxy.port))), what="the hang-up arrives"
+        )
         clock(0.01)  # the engine checks only idle connections for a disconnect
         assert "'name'" not in run_step(proxy.url, "ls '*PART*'")
     assert documented("LockLost") in caplog.text
@@ -230,7 +232,7 @@ def lock_with_unnoticed_failover(engine_kind, proxy, old_primary, new_primary):
 
     def forward_disconnect(sent):
         eventually(lambda: proxy.bytes_up > sent, what="the release is sent")
-        proxy.heal()
+        proxy.clear_faults()
 
     with ThreadPoolExecutor(1) as pool, new_lock(proxy.url, engine=engine_kind):
         proxy.redirect(new_primary)
@@ -343,21 +345,21 @@ def test_doctor_shows_the_engine_and_the_round_trip(valkey):
 
 
 def test_watch_shows_each_new_waiter(valkey, watch):
-    with Rivals("threads", None, [valkey]) as contenders:
+    with Contenders("threads", None, [valkey]) as contenders:
         queue = [contenders.holder()]
         lines = watch(valkey.url, *[lambda: queue.append(contenders.waiter())] * 2)
-        contenders.serve(*queue)
+        contenders.assert_served_in_order(*queue)
     assert re.findall(rf"(\d) {documented('waiting')}", "\n".join(lines)) == ["1", "2"]
 
 
 def test_the_acl_log_shows_a_forbidden_queue(private_server):
     raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~name", "&*", "+@all")
-    with Rivals("threads", None, [private_server]) as contenders:
-        holder = contenders.new().acquire().holds()
+    with Contenders("threads", None, [private_server]) as contenders:
+        holder = contenders.new().acquire().wait_until_held()
         waiter = contenders.new(private_server.url.replace("//", "//clerk:secret@")).acquire()
         eventually(lambda: documented("redbolt_queue") in str(raw(private_server, "ACL", "LOG")))
         holder.release()
-        waiter.holds().release()
+        waiter.wait_until_held().release()
 
 
 # ---- Errors after a deployment ----

@@ -24,7 +24,7 @@ from redbolt.local import LocalNode, LocalNodes
 from redbolt.node import as_node
 from tests.support.clients import client_list, eventually, raw
 from tests.support.glide import import_glide
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 SECRET = "sésame"
 

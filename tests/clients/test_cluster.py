@@ -29,10 +29,10 @@ from redbolt._local.clients import send_command
 from redbolt._local.cluster import cluster_info
 from redbolt._pure.node_state import NodeState
 from redbolt.local import LocalCluster, LocalNode
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.event_loops import on_loop, soon
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.event_loops import eventually_async, on_loop
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,7 @@ LOCKER_KEYS = [*"abcdef", "task:{}"]  # on all primaries
 
 
 def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalCluster) -> None:
-    locker = redbolt.Locker(cluster.url, prefix="by key:", engine=engine_kind, node_timeout=PATIENT)
+    locker = redbolt.Locker(cluster.url, prefix="by key:", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
     for key in LOCKER_KEYS:
         token = locker.acquire(key)
         assert token is not None
@@ -107,7 +107,7 @@ def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalC
 async def test_locker_token_can_be_resumed_by_a_lock_in_tasks(
     engine_kind: str, cluster: LocalCluster
 ) -> None:
-    options: dict[str, Any] = {"prefix": "by task:", "engine": engine_kind, "node_timeout": PATIENT}
+    options: dict[str, Any] = {"prefix": "by task:", "engine": engine_kind, "node_timeout": LONG_NODE_TIMEOUT}
     locker = redbolt.asyncio.Locker(cluster.url, **options)
     for key in LOCKER_KEYS:
         first = await locker.acquire(key)
@@ -126,10 +126,12 @@ async def test_locker_token_can_be_resumed_by_a_lock_in_tasks(
 
 def test_lock_resumes_a_lockers_token_on_a_cluster_client(engine_kind: str, cluster: LocalCluster) -> None:
     with redis.RedisCluster(cluster[0].host, cluster[0].port) as client:
-        locker = pickle.loads(pickle.dumps(redbolt.Locker(client, engine=engine_kind, node_timeout=PATIENT)))
+        locker = pickle.loads(
+            pickle.dumps(redbolt.Locker(client, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT))
+        )
         token = locker.acquire("export:17")
         assert client.get("export:17") == token.encode()
-        with Lock(client, "export:17", engine=engine_kind, node_timeout=PATIENT).resume(token):
+        with Lock(client, "export:17", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT).resume(token):
             assert client.get("export:17") not in (None, token.encode())
         assert not client.exists("export:17")
 
@@ -478,13 +480,13 @@ async def test_tasks_keep_mutual_exclusion_and_renew_while_a_slot_migrates(
         await asyncio.to_thread(step)
     await users
     held = redbolt.asyncio.Lock(cluster.url, name, 0.6, renew=True, engine=engine_kind)
-    with check_of_time(redbolt.LockLost):
+    with timing_check(redbolt.LockLost):
         async with held:
             back = SlotMove(cluster, name)
             for step in (back.begin, back.keys, back.end):
                 await asyncio.to_thread(step)
             renewed = held.lease.renewal.renewed
-            await soon(lambda: held.lease.renewal.renewed > renewed + 1)
+            await eventually_async(lambda: held.lease.renewal.renewed > renewed + 1)
             assert await held.owned()
     await redbolt.asyncio.close()
 

@@ -16,7 +16,7 @@ from redbolt._engine.cluster import Cluster, cluster_of
 from redbolt._local.clients import send_command
 from redbolt._local.cluster import cluster_info
 from redbolt.local import LocalCluster
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
@@ -104,7 +104,7 @@ def warmed_up_locks(actors, failover):
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("is_silent", [False, True], ids=["killed", "silent"])
-@each_way
+@each_api
 def test_releases_reach_a_new_primary_that_was_not_in_the_slot_map(actors, is_silent, failover):
     pairs = warmed_up_locks(actors, failover)
     for actor, lock in pairs:
@@ -112,7 +112,7 @@ def test_releases_reach_a_new_primary_that_was_not_in_the_slot_map(actors, is_si
     eventually(lambda: failover.held_locks() == set(LOCK_FACTORIES), TIMEOUT)
 
     if is_silent:
-        failover.proxy.swallow()
+        failover.proxy.blackhole()
     else:
         failover.proxy.refuse()
     failover.primary.kill()
@@ -125,7 +125,7 @@ def test_releases_reach_a_new_primary_that_was_not_in_the_slot_map(actors, is_si
 
 
 @pytest.mark.slow
-@each_way
+@each_api
 def test_attempts_are_undone_on_a_new_primary_that_was_not_in_the_slot_map(actors, failover):
     pairs = warmed_up_locks(actors, failover)
     failover.proxy.hold("down")
@@ -238,7 +238,7 @@ def server_of(lock, cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", ["locks.test", "gone.test,locks.test"])
-@each_way
+@each_api
 def test_locks_follow_a_seed_to_another_cluster(actors, seeds, dns, two_clusters):
     """The old cluster runs on, and only one of its servers has closed its connections."""
     old, new = two_clusters

@@ -24,8 +24,8 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockError, Node, RedLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import PATIENT, raw
-from tests.support.lock_uses import cycle
+from tests.support.clients import LONG_NODE_TIMEOUT, raw
+from tests.support.lock_uses import use_all_operations
 
 SECRET = "p@ss:w/rd?&#%é🔑"
 
@@ -273,10 +273,12 @@ def test_locks_work_over_unix_sockets(engine_kind: str, nodes: LocalNodes) -> No
     with Lock(nodes[0].unix_url, "name", engine=engine_kind):
         assert raw(nodes[0], "EXISTS", "name") == 1
         assert nodes[0].unix_path.encode() in raw(nodes[0].url, "CLIENT", "LIST")
-    cycle(Lock(nodes[0].unix_url, "name", engine=engine_kind))
-    cycle(RedLock([node.unix_url for node in nodes], "name", engine=engine_kind, node_timeout=PATIENT))
+    use_all_operations(Lock(nodes[0].unix_url, "name", engine=engine_kind))
+    use_all_operations(
+        RedLock([node.unix_url for node in nodes], "name", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
+    )
     mixed = [node.unix_url if i % 2 else node.url for i, node in enumerate(nodes)]
-    cycle(RedLock(mixed, "name", engine=engine_kind, node_timeout=PATIENT))
+    use_all_operations(RedLock(mixed, "name", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT))
 
 
 def test_locks_in_different_databases_are_independent(engine_kind: str, node: LocalNode) -> None:
@@ -285,12 +287,12 @@ def test_locks_in_different_databases_are_independent(engine_kind: str, node: Lo
         assert raw(node, "EXISTS", "name") == 0
         with Lock(node.url, "name", engine=engine_kind):
             assert lock.owned()
-    cycle(Lock(redis.Redis(port=node.port, db=5), "name", engine=engine_kind))
-    cycle(Lock(f"{node.unix_url}?db=7", "name", engine=engine_kind))
+    use_all_operations(Lock(redis.Redis(port=node.port, db=5), "name", engine=engine_kind))
+    use_all_operations(Lock(f"{node.unix_url}?db=7", "name", engine=engine_kind))
 
 
 def test_lock_works_with_a_host_name(engine_kind: str, valkey: LocalNode) -> None:
-    cycle(Lock(f"redis://localhost:{valkey.port}", "name", engine=engine_kind))
+    use_all_operations(Lock(f"redis://localhost:{valkey.port}", "name", engine=engine_kind))
 
 
 def test_an_unknown_host_name_raises_nodes_unavailable(engine_kind: str) -> None:
@@ -301,10 +303,12 @@ def test_an_unknown_host_name_raises_nodes_unavailable(engine_kind: str) -> None
 
 def test_a_password_is_taken_from_a_url_a_node_or_a_client(engine_kind: str, auth_server: LocalNode) -> None:
     assert "w%2Frd" in auth_server.url
-    cycle(Lock(auth_server.url, "name", engine=engine_kind))
-    cycle(Lock(auth_server.unix_url, "name", engine=engine_kind))
-    cycle(Lock(Node(auth_server.host, auth_server.port, password=SECRET), "name", engine=engine_kind))
-    cycle(
+    use_all_operations(Lock(auth_server.url, "name", engine=engine_kind))
+    use_all_operations(Lock(auth_server.unix_url, "name", engine=engine_kind))
+    use_all_operations(
+        Lock(Node(auth_server.host, auth_server.port, password=SECRET), "name", engine=engine_kind)
+    )
+    use_all_operations(
         Lock(
             Node(auth_server.host, auth_server.port, username="default", password=SECRET),
             "name",
@@ -312,12 +316,14 @@ def test_a_password_is_taken_from_a_url_a_node_or_a_client(engine_kind: str, aut
         )
     )
     with redis.Redis(auth_server.host, auth_server.port, password=SECRET, db=1) as client:
-        cycle(Lock(client, "name", engine=engine_kind))
+        use_all_operations(Lock(client, "name", engine=engine_kind))
 
 
 def test_lock_works_for_a_user_with_minimal_permissions(engine_kind: str, auth_server: LocalNode) -> None:
-    cycle(Lock(f"redis://ann:hers@{auth_server.host}:{auth_server.port}", "ann:name", engine=engine_kind))
-    cycle(
+    use_all_operations(
+        Lock(f"redis://ann:hers@{auth_server.host}:{auth_server.port}", "ann:name", engine=engine_kind)
+    )
+    use_all_operations(
         Lock(
             f"redis://ann:hers@{auth_server.host}:{auth_server.port}/1",
             "name",
@@ -372,7 +378,7 @@ def test_password_never_appears_in_reprs_errors_or_logs(
     node = Node.from_url(url)
     lock, redlock = (
         Lock(url, "name", engine=engine_kind),
-        RedLock([url], "name", engine=engine_kind, node_timeout=PATIENT),
+        RedLock([url], "name", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT),
     )
     texts = [repr(node), str(node), node.address, repr(lock), repr(redlock), repr(lock.nodes)]
     lock.acquire()
@@ -392,12 +398,12 @@ def test_redlock_works_with_a_wrong_password_on_a_minority_of_nodes(
     engine_kind: str, auth_server: LocalNode, valkeys: LocalNodes
 ) -> None:
     urls = [node.url for node in valkeys][:2]
-    cycle(
+    use_all_operations(
         RedLock(
             [f"redis://:wrong@{auth_server.host}:{auth_server.port}", *urls],
             "name",
             engine=engine_kind,
-            node_timeout=PATIENT,
+            node_timeout=LONG_NODE_TIMEOUT,
         )
     )
 
@@ -411,7 +417,7 @@ def test_lock_works_with_a_redis_client_without_using_its_pool(
     engine_kind: str, node: LocalNode, decode_responses: bool, protocol: int
 ) -> None:
     with redis.Redis(port=node.port, decode_responses=decode_responses, protocol=protocol) as client:
-        cycle(Lock(client, "name", engine=engine_kind))
+        use_all_operations(Lock(client, "name", engine=engine_kind))
         assert client.connection_pool._in_use_connections == set()
         assert client.connection_pool._available_connections == []  # its connections are not used at all
         lock = Lock(client, "name", engine=engine_kind)
@@ -435,7 +441,7 @@ def test_from_client_copies_the_connection_settings(auth_server: LocalNode) -> N
 
 def test_lock_works_with_a_client_on_a_unix_socket(engine_kind: str, valkey: LocalNode) -> None:
     with redis.Redis(unix_socket_path=valkey.unix_path) as client:
-        cycle(Lock(client, "name", engine=engine_kind))
+        use_all_operations(Lock(client, "name", engine=engine_kind))
 
 
 def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(engine_kind: str, valkeys: LocalNodes) -> None:
@@ -446,9 +452,9 @@ def test_a_redlock_accepts_a_mix_of_urls_clients_and_nodes(engine_kind: str, val
             "name",
             quorum=3,
             engine=engine_kind,
-            node_timeout=PATIENT,
+            node_timeout=LONG_NODE_TIMEOUT,
         )
-        cycle(lock)
+        use_all_operations(lock)
         assert lock.nodes == (Node(a.host, a.port), Node(b.host, b.port), Node(path=c.unix_path))
 
 

@@ -24,7 +24,7 @@ from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture(scope="module")
@@ -332,7 +332,7 @@ def test_locks_recover_after_the_primary_is_killed(engine_kind: str, group: Loca
     try:
         before.kill()
         watcher.start()
-        with check_of_time():
+        with timing_check():
             assert lock.acquire(blocking_timeout=20 * SLACK)
             watcher.join()
             assert time.monotonic() - failover_times[0] < 1 * SLACK

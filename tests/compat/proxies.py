@@ -20,7 +20,7 @@ class ForgetfulProxy(FaultProxy):
         """Also reset the idle ones, on which a client without a timeout would hang."""
         for link in self._forgotten:
             link.lossy = True
-        self.heal()
+        self.clear_faults()
 
     def _add(self, link, flow, item, pause=0.0):
         if link in self._forgotten:

@@ -61,7 +61,7 @@ def user(request, proxy, engine_kind):
 def end_the_silent_connection(proxy, user, token):
     """Return when the last undo of the token has been executed."""
     engine = user.lock._lock_engine
-    proxy.heal()
+    proxy.clear_faults()
 
     def is_undone():
         user.call("locked")  # only a running event loop reads its connection, and sees that it has ended

@@ -16,7 +16,7 @@ from tests.compat.redis_py.helpers import Counting
 from tests.compat.scenarios import SCENARIOS, Look
 from tests.compat.sides import Blocking
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 LIMIT = 0.2 * SLACK
 
@@ -172,7 +172,7 @@ def test_an_acquire_that_times_out_raises_the_redis_py_error_and_is_undone(side,
             lock.acquire(blocking_timeout=1)
         took = side.loop.time() - began
         valkey.resume()
-        with check_of_time():
+        with timing_check():
             assert took < LIMIT + 0.25 * SLACK
         told.append(side.for_asyncio or str(caught.value))
         assert lock.local.token is None
@@ -215,9 +215,9 @@ def test_client_retries_recover_an_acquire_whose_reply_was_lost(side, then, toke
     with lock:
         pass
     proxy.drop_reply("SET", then)
-    healing = threading.Timer(2 * LIMIT, proxy.heal)
+    healing = threading.Timer(2 * LIMIT, proxy.clear_faults)
     healing.start()
-    with check_of_time():
+    with timing_check():
         assert lock.acquire(blocking_timeout=5 * SLACK, token=token)
         healing.join()
         assert proxy.replies_lost == 1

@@ -9,7 +9,7 @@ import pytest
 
 from tests.compat.proxies import ForgetfulProxy
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +77,7 @@ def test_a_waiter_keeps_its_deadline(side, valkey, proxy, connect, token, given_
 
     began = time.monotonic()
     assert lock.acquire(token=token, **limit if given_to == "call" else {}) is False
-    with check_of_time():
+    with timing_check():
         assert 3 * TIMEOUT <= time.monotonic() - began < 5 * TIMEOUT
 
 
@@ -139,7 +139,7 @@ def test_a_waiter_gets_the_lock_with_its_own_token_when_the_lost_connection_ends
     side, valkey, proxy, connect
 ):
     lock = side.ours(connect(retries=3), NAME, timeout=60)
-    before_attempts(lock, lambda count: count == 3 and proxy.heal())
+    before_attempts(lock, lambda count: count == 3 and proxy.clear_faults())
     proxy.forget()
 
     assert lock.acquire(token="task-17") is True
@@ -154,7 +154,7 @@ def test_calls_succeed_a_second_after_the_first_timeout(side, proxy, connect, er
         lock.acquire()
 
     side.do(asyncio.sleep(1))
-    with check_of_time(), lock:
+    with timing_check(), lock:
         pass
 
 

@@ -7,14 +7,16 @@ import pytest
 
 from tests.conformance.lock_types import TYPES
 from tests.conformance.servers import DEPLOYMENTS
-from tests.conftest import KINDS
+from tests.conftest import ENGINE_KINDS
 
 CALLERS = ("threads", "tasks")
 
 
 def variants_on(deployment, number, callers=CALLERS):
     """Return a deployment's (engine, callers) pairs. For a sampled deployment, ``number`` picks one pair."""
-    variants = list(product(KINDS if "redis" in deployment.capabilities else KINDS[:1], callers))
+    variants = list(
+        product(ENGINE_KINDS if "redis" in deployment.capabilities else ENGINE_KINDS[:1], callers)
+    )
     if "sampled" in deployment.capabilities and not os.environ.get("REDBOLT_EVERY_VARIANT"):
         return [variants[number % len(variants)]]
     return variants

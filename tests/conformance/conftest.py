@@ -39,5 +39,5 @@ def _shared_servers(request):
 
 
 @pytest.fixture(autouse=True)
-def _leaves_nothing(_shared_servers, _leaves_nothing):
+def _isolate_test(_shared_servers, _isolate_test):
     """Start the servers before descriptors are counted, since they outlive the test."""

@@ -12,7 +12,7 @@ from tests.conformance.cases import rule
 from tests.conformance.entry_styles import EXIT_STACK
 from tests.conformance.scenario import Hold, wait_for_entry
 from tests.support.clients import eventually
-from tests.support.leases import settled
+from tests.support.leases import wait_for_replies
 
 SHORT_WAIT = 0.05  # seconds for a waiter to join the queue, or to enter by mistake; a stall fails no test
 
@@ -36,7 +36,7 @@ def snapshot_held_by_other_client(scenario):
     with scenario.contender_type.new(scenario.servers.threads, scenario.servers, scenario.name) as contender:
         token = contender.lease.value
         held_snapshot = scenario.servers.snapshot()
-    settled(contender._lock_engine, token)  # a late delete would remove the restored key
+    wait_for_replies(contender._lock_engine, token)  # a late delete would remove the restored key
     return [max(held_snapshot, key=len)] * len(held_snapshot)
 
 

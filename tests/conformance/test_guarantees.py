@@ -15,9 +15,9 @@ import pytest
 import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.lock_uses import pass_through
+from tests.support.lock_uses import enter_and_exit
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TESTS = Path(__file__).parents[1]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
@@ -114,7 +114,7 @@ def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
         lock.release()
     took = time.monotonic() - started
     assert took > 1.5 * node_timeout
-    with check_of_time():
+    with timing_check():
         assert took < 3 * node_timeout
     for node in nodes:
         node.resume()
@@ -135,10 +135,10 @@ def test_inner_release_during_a_slow_renewal_ends_within_the_node_timeout(engine
         proxy.delay(down=0.85 * node_timeout)
         eventually(lambda: renewal.awaits_quorum)
         started = time.monotonic()
-        with check_of_time(redbolt.LockLost):
+        with timing_check(redbolt.LockLost):
             lock.release()
             assert time.monotonic() - started < 1.35 * node_timeout
-        proxy.heal()
+        proxy.clear_faults()
         redbolt.close()
 
 
@@ -171,14 +171,14 @@ def test_a_reader_is_refused_while_a_writer_waits(engine_kind, valkey):
 
     with ThreadPoolExecutor(2) as pool, lock.read:
         assert not pool.submit(is_refused).result()
-        writer = pool.submit(pass_through, lock.write)
+        writer = pool.submit(enter_and_exit, lock.write)
         eventually(lambda: pool.submit(is_refused).result())
     writer.result()
 
 
 def test_fence_and_semaphore_counters_have_no_ttl(engine_kind, valkey):
-    pass_through(redbolt.FencedLock(valkey.url, "fenced", engine=engine_kind))
-    pass_through(redbolt.Semaphore(valkey.url, "leased", 2, engine=engine_kind))
+    enter_and_exit(redbolt.FencedLock(valkey.url, "fenced", engine=engine_kind))
+    enter_and_exit(redbolt.Semaphore(valkey.url, "leased", 2, engine=engine_kind))
     redbolt.PlainSemaphore(valkey.url, "plain", engine=engine_kind).set_permits(2)
     assert len(permanent_keys(valkey)) == 3
 
@@ -186,7 +186,7 @@ def test_fence_and_semaphore_counters_have_no_ttl(engine_kind, valkey):
 def test_the_queue_of_a_fair_lock_is_deleted_when_empty(engine_kind, valkey):
     lock = redbolt.FairLock(valkey.url, "name", engine=engine_kind)
     with ThreadPoolExecutor(1) as pool, lock:
-        waiter = pool.submit(pass_through, lock)
+        waiter = pool.submit(enter_and_exit, lock)
         eventually(lambda: permanent_keys(valkey))
     waiter.result()
     assert not permanent_keys(valkey)

@@ -8,9 +8,9 @@ import pytest
 import redbolt
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.requests import InBackground, attempt, by_name
+from tests.support.requests import InBackground, attempt, by_command
 from tests.support.resp import OK, PONG, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Step, expect, expect_end, hang_up, tell, wait, was_reset
 
 NODE_TIMEOUT = 600
@@ -19,7 +19,7 @@ WAIT_TIMEOUT = 60  # real seconds to wait for an event, far less than the node t
 
 
 def test_held_and_left_end_with_the_lease_without_a_request(make, clock):
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         lock = make(node.url, timeout=LEASE, node_timeout=NODE_TIMEOUT)
         assert lock.acquire()
         requests = node.received()
@@ -76,7 +76,7 @@ def test_request_timeout_includes_the_replica_timeout(make, clock):
 
 
 def test_release_without_a_quorum_of_replies_is_unconfirmed_after_the_node_timeout(make, valkeys, clock):
-    with ScriptedNode(answer=by_name(SET=OK, PING=PONG, EVAL=None)) as silent:
+    with ScriptedNode(answer=by_command(SET=OK, PING=PONG, EVAL=None)) as silent:
         lock = make([valkeys[0].url, silent.url], timeout=LEASE, node_timeout=NODE_TIMEOUT)
         assert lock.acquire()
         call = InBackground(lock.release)
@@ -102,8 +102,8 @@ def test_a_release_counts_the_servers_that_never_had_the_token(make, valkeys):
 
 def test_an_error_names_each_server_and_its_cause(make):
     with (
-        ScriptedNode(answer=by_name(SET=error("LOADING the data"))) as loading,
-        ScriptedNode(answer=by_name(SET=error("READONLY replica"))) as replica,
+        ScriptedNode(answer=by_command(SET=error("LOADING the data"))) as loading,
+        ScriptedNode(answer=by_command(SET=error("READONLY replica"))) as replica,
     ):
         lock = make([loading.url, replica.url], timeout=LEASE, node_timeout=NODE_TIMEOUT, quorum=2)
         with pytest.raises(NodesUnavailable) as caught:
@@ -141,7 +141,7 @@ def test_connection_with_an_unanswered_delete_is_eventually_reset(engine_of, clo
 
     script = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
     script += [Step("is reset", is_reset), hang_up()]
-    with ScriptedNode(script, answer=by_name(PING=PONG), timeout=WAIT_TIMEOUT) as node:
+    with ScriptedNode(script, answer=by_command(PING=PONG), timeout=WAIT_TIMEOUT) as node:
         engine = engine_of(node.url)
         call = InBackground(lambda: attempt(engine, lease=LEASE, limit=20))
         eventually(node.received, WAIT_TIMEOUT)

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 import pytest
 
 import redbolt
-from tests.support.clients import eventually, raw, watchdogs
+from tests.support.clients import eventually, raw, watchdog_thread_ids
 from tests.support.programs import finish
-from tests.support.requests import by_name
+from tests.support.requests import by_command
 from tests.support.resp import OK, PONG
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 pytestmark = pytest.mark.slow
 
@@ -108,7 +108,7 @@ def test_an_exit_waits_for_neither_the_lease_nor_a_renewal(engine_kind):
         return OK if len(node.received("SET")) == 1 else None
 
     with (
-        ScriptedNode(answer=by_name(SET=grant_but_never_renew, PING=PONG)) as node,
+        ScriptedNode(answer=by_command(SET=grant_but_never_renew, PING=PONG)) as node,
         start_process(EXIT_PROGRAM, node, engine_kind) as process,
     ):
         eventually(lambda: len(node.received("SET")) > 1, WAIT_TIMEOUT)
@@ -121,7 +121,7 @@ def test_a_python_thread_renews_in_the_pure_engine(valkey, clock):
     with lock:
         clock(2001)
         eventually(lambda: lock.left() > 5000, WAIT_TIMEOUT)
-        assert watchdogs("pure")
+        assert watchdog_thread_ids("pure")
 
 
 @pytest.mark.gate

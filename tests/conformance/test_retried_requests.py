@@ -23,7 +23,7 @@ from tests.conformance.scenario import TIMEOUT, Scenario, wait_for_entry
 from tests.conformance.servers import RedisServers
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import eventually, raw
-from tests.support.refusals import NOSCRIPT, READONLY, UNKNOWN_COMMAND, Refuser
+from tests.support.refusing_proxy import NOSCRIPT, READONLY, UNKNOWN_COMMAND, RefusingProxy
 
 pytestmark = pytest.mark.usefixtures("forced_engine")
 
@@ -76,7 +76,7 @@ def behind_refusing_proxy(case, valkey):
     """Yield a scenario whose locks use all options, on open connections that know their variants."""
     deployment, lock_type, callers = case
     with (
-        Refuser(valkey) as proxy,
+        RefusingProxy(valkey) as proxy,
         closing(RedisServers([valkey], [proxy.url])) as servers,
         closing(Scenario(lock_type, servers, deployment.capabilities, callers)) as scenario,
     ):
@@ -213,7 +213,7 @@ each_caller = pytest.mark.parametrize("callers", CALLERS)
 @each_refusal
 @each_caller
 def test_retried_commit_needs_its_own_replica_acknowledgement(valkey, callers, error):
-    with Refuser(valkey) as proxy, api_for(callers) as (api, result):
+    with RefusingProxy(valkey) as proxy, api_for(callers) as (api, result):
         lock = api.Lock(proxy.url, "order", **REPLICA_OPTIONS)
         result(write(lock, lambda: 1))
 
@@ -230,7 +230,7 @@ def test_retried_commit_needs_its_own_replica_acknowledgement(valkey, callers, e
 @each_refusal
 @each_caller
 def test_retried_sale_needs_its_own_replica_acknowledgement(valkey, callers, error):
-    with Refuser(valkey) as proxy, api_for(callers) as (api, result):
+    with RefusingProxy(valkey) as proxy, api_for(callers) as (api, result):
         stock = api.Stock(proxy.url, **REPLICA_OPTIONS)
         result(stock.add({"chair": 10}))
         result(stock.take({"chair": 1}))
@@ -245,7 +245,7 @@ def test_retried_sale_needs_its_own_replica_acknowledgement(valkey, callers, err
 
 @each_caller
 def test_a_sale_is_confirmed_on_a_server_that_refuses_evalsha(valkey, callers):
-    with Refuser(valkey) as proxy, api_for(callers) as (api, result):
+    with RefusingProxy(valkey) as proxy, api_for(callers) as (api, result):
         stock = api.Stock(proxy.url, **REPLICA_OPTIONS)
         result(stock.add({"chair": 10}))
         result(stock.take({"chair": 1}))
@@ -259,7 +259,7 @@ def test_a_sale_is_confirmed_on_a_server_that_refuses_evalsha(valkey, callers):
 @each_refusal
 @each_caller
 def test_rate_limiter_booking_is_retried_with_all_arguments(valkey, callers, error):
-    with Refuser(valkey) as proxy, api_for(callers) as (api, result):
+    with RefusingProxy(valkey) as proxy, api_for(callers) as (api, result):
         limiter = api.RateLimiter(proxy.url, "mail", "4/day", node_timeout=TIMEOUT)
         assert result(limiter.acquire(blocking=False))
         proxy.refuse(error)

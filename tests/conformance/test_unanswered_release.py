@@ -44,13 +44,13 @@ def test_unanswered_release_does_not_hide_a_lost_lock(proxies, scenario):
     scenario.servers.wait_for_writes()
     in_use = [proxy for proxy in proxies if proxy.connections]
     for proxy in in_use:
-        proxy.swallow("up")
+        proxy.blackhole("up")
     scenario.servers.restore(held_snapshot)
 
     hold.may_leave.set_result(None)
     eventually(lambda: hold.ended.done() or all(proxy.has_lost_bytes for proxy in in_use), TIMEOUT)
     for proxy in in_use:
-        proxy.heal()
+        proxy.clear_faults()
 
     error = hold.ended.result(TIMEOUT)
     unconfirmed = redis.ConnectionError if scenario.type.name == "compat" else ReleaseUnconfirmed

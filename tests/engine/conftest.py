@@ -9,11 +9,11 @@ import pytest
 
 from redbolt._engine import Engine
 from redbolt._engine.thread_tracker import ThreadTracker
-from tests.support.key_trackers import Watching
+from tests.support.key_trackers import TrackerFactory
 
 
 @pytest.fixture
-def make_tracker(engine_of: Callable[..., Engine]) -> Iterator[Watching]:
+def make_tracker(engine_of: Callable[..., Engine]) -> Iterator[TrackerFactory]:
     """Create an engine for the given URLs, and a key tracker that is closed after the test."""
     with ExitStack() as stack:
 

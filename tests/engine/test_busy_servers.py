@@ -16,7 +16,7 @@ from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import KEY, InBackground
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, handshake
 
 SECOND_NS = 1_000_000_000

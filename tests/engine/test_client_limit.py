@@ -14,7 +14,7 @@ from redbolt._redis.quorum import FAULT, NO
 from redbolt.local import LocalNodes
 from tests.support.client_limit import client_limit
 from tests.support.clients import eventually, raw
-from tests.support.requests import InBackground, ask, attempt, causes, said
+from tests.support.requests import InBackground, attempt, causes, node_votes, send_request
 
 LONG_TIMEOUT = {"node_timeout": 20}
 
@@ -132,28 +132,30 @@ def test_stock_take_without_a_free_connection_fails_with_a_known_outcome(url):
 
 def test_timeout_while_waiting_for_a_connection_names_the_client_limit(url, engine_of):
     engine = engine_of(url)
-    ask(engine, EXISTS)
+    send_request(engine, EXISTS)
     with client_limit(url) as admin:
         admin.client_pause(30_000, all=False)
         held = InBackground(lambda: attempt(engine, limit=30))
         eventually(lambda: admin.info("clients")["blocked_clients"])
 
-        eventually(lambda: causes(ask(engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
+        eventually(
+            lambda: causes(send_request(engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR)
+        )
         admin.client_unpause()
-        assert said(held.result()) != [FAULT]
+        assert node_votes(held.result()) != [FAULT]
 
 
 def test_new_connections_are_opened_after_maxclients_is_raised(url, engine_of, clock):
     engine = engine_of(url)
-    ask(engine, EXISTS)
+    send_request(engine, EXISTS)
     with client_limit(url) as admin:
         admin.client_pause(30_000, all=False)
         held = InBackground(lambda: attempt(engine, limit=30))
         eventually(lambda: admin.info("clients")["blocked_clients"])
-        assert said(ask(engine, EXISTS, limit=0.2)) == [FAULT]
+        assert node_votes(send_request(engine, EXISTS, limit=0.2)) == [FAULT]
 
         admin.config_set("maxclients", 100)
         clock(2)
-        eventually(lambda: said(ask(engine, EXISTS, limit=0.2)) == [NO])
+        eventually(lambda: node_votes(send_request(engine, EXISTS, limit=0.2)) == [NO])
         admin.client_unpause()
         held.result()

@@ -31,11 +31,21 @@ from redbolt._redis.commands import (
 from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.requests import KEY, LIMIT, anew, ask, attempt, by_name, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    REQUEST_TIMEOUT,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+    with_new_engines,
+)
 from tests.support.resp import NIL, OK, command, error, push
-from tests.support.scripted import Received, ScriptedNode
+from tests.support.scripted_node import Received, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, send, serve, split
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 OWNER = b"client:1"
 CHANNEL = b"redisson_lock__channel:{name}"
@@ -120,7 +130,7 @@ def attempt_with(
     key: bytes = KEY,
     lease_ms: int = 10_000,
     quorum: int | None = None,
-    limit: float = LIMIT,
+    limit: float = REQUEST_TIMEOUT,
 ) -> Votes:
     """Make one attempt with the given command."""
     votes = engine.votes()
@@ -136,13 +146,15 @@ def attempt_with(
     return votes
 
 
-def send_call(engine: Engine, invocation: CommandCall, key: bytes = KEY, limit: float = LIMIT) -> Votes:
+def send_call(
+    engine: Engine, invocation: CommandCall, key: bytes = KEY, limit: float = REQUEST_TIMEOUT
+) -> Votes:
     """Send the command as its lock does."""
     if invocation.program is ACQUIRE_FOREVER:
         return attempt_with(engine, ACQUIRE_FOREVER, invocation.args[0], key=key, lease_ms=0, limit=limit)
     if invocation.program is REENTRANT_ACQUIRE:
         return attempt_with(engine, REENTRANT_ACQUIRE, *invocation.args[:2], key=key, limit=limit)
-    return ask(engine, invocation.program, *invocation.args, key=key, limit=limit)
+    return send_request(engine, invocation.program, *invocation.args, key=key, limit=limit)
 
 
 # ---- what is sent ----
@@ -178,7 +190,7 @@ def test_every_command_is_sent_with_the_expected_bytes(
         for invocation in command_calls(*arguments):
             for _ in range(3):
                 votes = send_call(engine, invocation, arguments[0])
-                assert said(votes) == [YES], invocation
+                assert node_votes(votes) == [YES], invocation
                 assert not invocation.program.writes or votes.token == invocation.args[0], invocation
 
 
@@ -191,7 +203,7 @@ def test_scripts_are_sent_without_their_comments(invocation: CommandCall) -> Non
 
 
 def test_every_acquire_command_can_generate_a_new_token(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, EVALSHA=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, EVALSHA=b":1\r\n")) as node:
         engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
         for program, extra in ((ACQUIRE_FOREVER, ()), (REENTRANT_ACQUIRE, (CHANNEL,))) * 3:
             votes = attempt_with(engine, program, None, *extra)
@@ -290,7 +302,7 @@ def split_points(reply: bytes) -> list[tuple[int, ...]]:
 
 
 def check_votes(case: Case, votes: Votes, offsets: tuple[int, ...]) -> None:
-    got = (said(votes), causes(votes), votes.deleted)
+    got = (node_votes(votes), causes(votes), votes.deleted)
     assert got == ([case.vote], [case.text], case.deleted), f"cut at {offsets}"
 
 
@@ -299,7 +311,7 @@ def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -
     pieces: Iterator[Step] = iter(
         [split(case.reply, *offsets, pause=0.0003) for offsets in split_points(case.reply)]
     )
-    answer = by_name(
+    answer = by_command(
         **{
             redis_command_name(case.program): lambda argv: (
                 b":0\r\n" if is_undo(argv, case.program) else next(pieces)
@@ -320,13 +332,13 @@ def is_undo(argv: Argv, program: Command) -> bool:
 
 @pytest.mark.parametrize("case", MISMATCHED_REPLIES, ids=str)
 def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of, case: Case) -> None:
-    for offsets in anew(split_points(case.reply)):
+    for offsets in with_new_engines(split_points(case.reply)):
         script = [
             expect(redis_command_name(case.program)),
             split(case.reply, *offsets, pause=0.0003),
             ignore_rest(),
         ]
-        with ScriptedNode(script, answer=by_name()) as node:
+        with ScriptedNode(script, answer=by_command()) as node:
             engine = warmed_up(engine_of(node.url), case.program)
             check_votes(case, send_call(engine, CALL_BY_COMMAND[case.program]), offsets)
             eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
@@ -394,7 +406,7 @@ def test_arguments_that_are_too_long_raise_value_error(
 
 @pytest.mark.parametrize("lease", [0, 10_000])
 def test_validity_is_unlimited_only_if_the_attempt_has_no_ttl(engine_of, clock, lease: int) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         votes = attempt_with(engine, ACQUIRE_FOREVER, lease_ms=lease)
         assert votes.verdict == GRANTED
@@ -407,7 +419,7 @@ def test_validity_is_unlimited_only_if_the_attempt_has_no_ttl(engine_of, clock, 
 
 
 def test_a_ttl_passed_as_an_extra_argument_does_not_limit_the_validity(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         votes = attempt_with(engine_of(node.url), ACQUIRE, OWNER, b"1", lease_ms=0)  # a TTL of 1 ms
         assert votes.verdict == GRANTED
         assert votes.valid_until_ns > now_ns() + 50 * YEAR_NS
@@ -443,9 +455,9 @@ def test_failed_attempt_is_undone_with_its_commands_own_delete(engine_of, invoca
         NIL if invocation.program is ACQUIRE_FOREVER else b":0\r\n",
     )
     with (
-        ScriptedNode(answer=by_name(**{name: success_reply(invocation.program)})) as agrees,
-        ScriptedNode(answer=by_name(**{name: error("BUSY no time")})) as fails,
-        ScriptedNode(answer=by_name(**{name: no})) as refuses,
+        ScriptedNode(answer=by_command(**{name: success_reply(invocation.program)})) as agrees,
+        ScriptedNode(answer=by_command(**{name: error("BUSY no time")})) as fails,
+        ScriptedNode(answer=by_command(**{name: no})) as refuses,
     ):
         engine = warmed_up(engine_of(agrees.url, fails.url, refuses.url), invocation.program)
         for _ in range(3):
@@ -467,7 +479,7 @@ def test_undo_follows_an_unanswered_attempt_on_the_same_connection(
         expect(redis_command_name(invocation.program)),
         expect(lambda argv: is_undo_of(invocation, argv)),
         send(success_reply(invocation.program) + b":1\r\n"),
-        serve(by_name()),
+        serve(by_command()),
     ]
     with ScriptedNode(script) as node:
         engine = warmed_up(engine_of(node.url), invocation.program)
@@ -481,13 +493,13 @@ def test_undo_follows_an_unanswered_attempt_on_the_same_connection(
 def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(engine_of) -> None:
     """The node reports the unknown digest after the timeout: then only the undo may be sent."""
     with ScriptedNode(
-        [expect("EVALSHA"), expect("EVAL"), send(NO_SCRIPT + b":0\r\n"), serve(by_name(EVAL=b":0\r\n"))]
+        [expect("EVALSHA"), expect("EVAL"), send(NO_SCRIPT + b":0\r\n"), serve(by_command(EVAL=b":0\r\n"))]
     ) as node:
         engine = warmed_up(engine_of(node.url), REENTRANT_ACQUIRE)
         assert send_call(engine, CALL_BY_COMMAND[REENTRANT_ACQUIRE], limit=SHORT_TIMEOUT).verdict == UNDECIDED
         eventually(lambda: node.received("EVALSHA"))
         eventually(lambda: not engine.pending(OWNER))
-        eventually(lambda: said(ask(engine, EXISTS)) == [NO])
+        eventually(lambda: node_votes(send_request(engine, EXISTS)) == [NO])
         sent = [command.argv for command in node.received("EVAL")]
         last = max(i for i, argv in enumerate(sent) if is_undo_of(CALL_BY_COMMAND[REENTRANT_ACQUIRE], argv))
         assert [
@@ -502,11 +514,15 @@ def test_an_unanswered_write_is_undone_first_on_the_next_connection(
     engine_of, invocation: CommandCall, replied: bytes
 ) -> None:
     first_connection = [expect(redis_command_name(invocation.program)), send(replied), hang_up()]
-    next_connection = [expect(lambda argv: is_undo_of(invocation, argv)), send(b":1\r\n"), serve(by_name())]
+    next_connection = [
+        expect(lambda argv: is_undo_of(invocation, argv)),
+        send(b":1\r\n"),
+        serve(by_command()),
+    ]
     with ScriptedNode(first_connection, next_connection) as node:
         engine = warmed_up(engine_of(node.url), invocation.program)
-        assert said(send_call(engine, invocation)) == [FAULT]
-        eventually(lambda: said(ask(engine, EXISTS)) == [NO])
+        assert node_votes(send_call(engine, invocation)) == [FAULT]
+        eventually(lambda: node_votes(send_request(engine, EXISTS)) == [NO])
         assert [command.name for command in node.received()][1:3] == ["EVAL", "EXISTS"]
         eventually(lambda: not engine.pending(OWNER))
         engine.close()
@@ -517,11 +533,11 @@ def test_an_unanswered_write_is_undone_first_on_the_next_connection(
 )
 def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, invocation: CommandCall) -> None:
     first_connection = [expect(redis_command_name(invocation.program)), hang_up()]
-    with ScriptedNode(first_connection, answer=by_name()) as node:
+    with ScriptedNode(first_connection, answer=by_command()) as node:
         engine = warmed_up(engine_of(node.url), invocation.program)
-        assert said(send_call(engine, invocation)) == [FAULT]
+        assert node_votes(send_call(engine, invocation)) == [FAULT]
         assert not engine.pending(OWNER)
-        eventually(lambda: said(ask(engine, EXISTS)) == [NO])
+        eventually(lambda: node_votes(send_request(engine, EXISTS)) == [NO])
         assert [command.name for command in node.received()][1:] == ["EXISTS"] * (len(node.received()) - 1)
 
 
@@ -532,16 +548,16 @@ def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, invocation:
 def test_an_unanswered_write_is_pending(engine_of, invocation: CommandCall) -> None:
     """The token is pending until the node has answered both the write and the undo that followed it."""
     with ScriptedNode(
-        answer=by_name(**{redis_command_name(invocation.program): None, "EVAL": None, "EXISTS": None})
+        answer=by_command(**{redis_command_name(invocation.program): None, "EVAL": None, "EXISTS": None})
     ) as node:
         engine = warmed_up(engine_of(node.url), invocation.program)
         assert not engine.pending(OWNER)
-        assert said(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
-        with check_of_time():
+        assert node_votes(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
+        with timing_check():
             assert engine.pending(OWNER)
         assert not engine.pending(b"another")
         eventually(lambda: len(node.received()) >= (2 if invocation.program.is_attempt else 1))
-        with check_of_time():
+        with timing_check():
             assert len(node.peers) == 1
         (peer,) = node.peers
         peer.send(success_reply(invocation.program) + (b":1\r\n" if invocation.program.is_attempt else b""))
@@ -560,9 +576,9 @@ def test_an_unanswered_write_is_pending(engine_of, invocation: CommandCall) -> N
     ids=str,
 )
 def test_command_that_writes_no_token_is_never_pending(engine_of, invocation: CommandCall) -> None:
-    with ScriptedNode(answer=by_name(**{redis_command_name(invocation.program): None})) as node:
+    with ScriptedNode(answer=by_command(**{redis_command_name(invocation.program): None})) as node:
         engine = warmed_up(engine_of(node.url), invocation.program)
-        assert said(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
+        assert node_votes(send_call(engine, invocation, limit=SHORT_TIMEOUT)) == [FAULT]
         eventually(lambda: node.received())
         assert not engine.pending(OWNER)
         assert not engine.pending(CHANNEL)
@@ -573,7 +589,7 @@ def test_command_that_writes_no_token_is_never_pending(engine_of, invocation: Co
 
 
 def test_posted_commands_are_sent_even_if_no_request_follows(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n", EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n", EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
         for _ in range(3):
@@ -621,13 +637,14 @@ def assert_count_and_ttl(node: LocalNode, count: bytes, min_ms: int, max_ms: int
 
 
 def test_reentrant_set_count_sets_count_and_ttl_only_for_the_owner(engine: Engine, node: LocalNode) -> None:
-    assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"1")) == [NO]  # no key is created
+    # No key is created.
+    assert node_votes(send_request(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"1")) == [NO]
     assert raw(node, "EXISTS", KEY) == 0
     attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
-    assert said(ask(engine, REENTRANT_SET_COUNT, b"another", b"99000", b"7")) == [NO]
+    assert node_votes(send_request(engine, REENTRANT_SET_COUNT, b"another", b"99000", b"7")) == [NO]
     assert_count_and_ttl(node, b"1", 9_000, 10_000)
     for count in (b"2", b"2", b"1"):
-        assert said(ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", count)) == [YES]
+        assert node_votes(send_request(engine, REENTRANT_SET_COUNT, OWNER, b"20000", count)) == [YES]
         assert_count_and_ttl(node, count, 19_000, 20_000)
 
 
@@ -635,44 +652,44 @@ def test_retried_reentrant_release_gets_the_same_result_from_its_receipt(
     engine: Engine, node: LocalNode, next_message
 ) -> None:
     release_args = (OWNER, CHANNEL, LATCH, b"20000")
-    votes = ask(engine, REENTRANT_RELEASE, *release_args)
-    assert (said(votes), votes.deleted) == ([YES], 0)
+    votes = send_request(engine, REENTRANT_RELEASE, *release_args)
+    assert (node_votes(votes), votes.deleted) == ([YES], 0)
     assert raw(node, "EXISTS", LATCH) == 0
     attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
-    votes = ask(engine, REENTRANT_RELEASE, b"another", *release_args[1:])
-    assert (said(votes), votes.deleted) == ([YES], 0)
+    votes = send_request(engine, REENTRANT_RELEASE, b"another", *release_args[1:])
+    assert (node_votes(votes), votes.deleted) == ([YES], 0)
     assert_count_and_ttl(node, b"1", 9_000, 10_000)
     for _ in range(3):
-        votes = ask(engine, REENTRANT_RELEASE, *release_args)
-        assert (said(votes), votes.deleted) == ([YES], 1)
+        votes = send_request(engine, REENTRANT_RELEASE, *release_args)
+        assert (node_votes(votes), votes.deleted) == ([YES], 1)
         assert raw(node, "EXISTS", KEY) == 0
     assert 19_000 < raw(node, "PTTL", LATCH) <= 20_000
     assert next_message() == MESSAGE  # published once
-    assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [YES]
-    assert said(ask(engine, DELETE_RECEIPT, key=LATCH)) == [NO]
-    assert ask(engine, REENTRANT_RELEASE, *release_args).deleted == 0
+    assert node_votes(send_request(engine, DELETE_RECEIPT, key=LATCH)) == [YES]
+    assert node_votes(send_request(engine, DELETE_RECEIPT, key=LATCH)) == [NO]
+    assert send_request(engine, REENTRANT_RELEASE, *release_args).deleted == 0
 
 
 def test_reentrant_undo_deletes_the_key_only_for_its_owner(
     engine: Engine, node: LocalNode, next_message
 ) -> None:
     attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
-    ask(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"5")
-    assert ask(engine, REENTRANT_UNDO, b"another", CHANNEL).deleted == 0
+    send_request(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"5")
+    assert send_request(engine, REENTRANT_UNDO, b"another", CHANNEL).deleted == 0
     assert_count_and_ttl(node, b"5", 19_000, 20_000)
-    assert ask(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 1
+    assert send_request(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 1
     assert raw(node, "EXISTS", KEY) == 0
     assert next_message() == MESSAGE
-    assert ask(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 0
+    assert send_request(engine, REENTRANT_UNDO, OWNER, CHANNEL).deleted == 0
 
 
 def test_acquire_forever_creates_a_key_without_a_ttl(engine: Engine, node: LocalNode) -> None:
-    assert said(attempt_with(engine, ACQUIRE_FOREVER, lease_ms=0)) == [YES]
+    assert node_votes(attempt_with(engine, ACQUIRE_FOREVER, lease_ms=0)) == [YES]
     assert (raw(node, "GET", KEY), raw(node, "PTTL", KEY)) == (OWNER, -1)
     for token in (OWNER, b"another"):
-        assert said(attempt_with(engine, ACQUIRE_FOREVER, token, lease_ms=0)) == [NO]
+        assert node_votes(attempt_with(engine, ACQUIRE_FOREVER, token, lease_ms=0)) == [NO]
     assert raw(node, "GET", KEY) == OWNER
-    assert ask(engine, RELEASE, OWNER).deleted == 1
+    assert send_request(engine, RELEASE, OWNER).deleted == 1
 
 
 def test_add_time_and_set_time_change_the_ttl_only_for_the_owning_token(
@@ -683,22 +700,24 @@ def test_add_time_and_set_time_change_the_ttl_only_for_the_owning_token(
 
     add, put = (b"5000", b"0", b"0"), (b"5000", b"1", b"0")
     for program, args in ((ADD_TIME, add), (ADD_TIME, put), (SET_TTL, (b"5000",))):
-        assert said(ask(engine, program, OWNER, *args)) == [NO]
+        assert node_votes(send_request(engine, program, OWNER, *args)) == [NO]
         raw(node, "SET", KEY, "another", "PX", 10_000)
-        assert said(ask(engine, program, OWNER, *args)) == [NO]
+        assert node_votes(send_request(engine, program, OWNER, *args)) == [NO]
         assert_ttl(9_000, 10_000)
         raw(node, "SET", KEY, OWNER, "PX", 10_000)
-        assert said(ask(engine, program, OWNER, *args)) == [YES]
+        assert node_votes(send_request(engine, program, OWNER, *args)) == [YES]
         assert_ttl(*((14_000, 15_000) if args is add else (4_000, 5_000)))
         raw(node, "SET", KEY, OWNER)  # without a TTL
-        assert said(ask(engine, program, OWNER, *args)) == ([NO] if program is ADD_TIME else [YES])
+        assert node_votes(send_request(engine, program, OWNER, *args)) == (
+            [NO] if program is ADD_TIME else [YES]
+        )
         raw(node, "DEL", KEY)
     raw(node, "SET", KEY, OWNER, "PX", 10_000)
-    assert said(ask(engine, ADD_TIME, OWNER, b"-4000", b"0", b"0")) == [YES]
+    assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-4000", b"0", b"0")) == [YES]
     assert_ttl(5_000, 6_000)
-    assert said(ask(engine, ADD_TIME, OWNER, b"-6001", b"0", b"0")) == [YES]
+    assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-6001", b"0", b"0")) == [YES]
     assert_ttl(5_000, 6_000)  # no time would be left
-    assert said(ask(engine, ADD_TIME, OWNER, b"-6001", b"0", b"1")) == [YES]
+    assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-6001", b"0", b"1")) == [YES]
     assert raw(node, "EXISTS", KEY) == 0
 
 
@@ -711,7 +730,7 @@ def test_a_key_of_another_type_is_left_alone(
     raw(node, "RPUSH", KEY, "a", "b")
     for _ in range(2):  # a script is sent as text, then by its digest
         votes = send_call(engine, invocation)
-        assert said(votes) == ([YES] if invocation.program.deletes else [NO])
+        assert node_votes(votes) == ([YES] if invocation.program.deletes else [NO])
         assert votes.deleted == 0
     assert raw(node, "LRANGE", KEY, 0, -1) == [b"a", b"b"]
     assert raw(node, "PTTL", KEY) == -1

@@ -23,7 +23,7 @@ from redbolt._pure.connection_set import ConnectionSet
 from redbolt._pure.pool import Pool
 from redbolt._waiting import queue as queues
 
-pytestmark = [pytest.mark.usefixtures("quick_switches"), pytest.mark.every_case]
+pytestmark = [pytest.mark.usefixtures("frequent_thread_switches"), pytest.mark.every_case]
 
 ITEM_COUNT = 500  # so that a copy takes long enough to overlap with a change
 DURATION = 0.15
@@ -62,9 +62,9 @@ def fill_and_make_mutator(items, item):
 
 
 @pytest.fixture
-def pool(silent):
+def pool(unused_node):
     """A pool that nothing wakes, so it opens no connection."""
-    made = Pool((redbolt.Node.from_url(silent.url),))
+    made = Pool((redbolt.Node.from_url(unused_node.url),))
     yield made
     made.maintenance.reset()
     made.nodes[0].reset()
@@ -163,7 +163,7 @@ def test_wrong_server_flags_its_other_connections_while_another_thread_connects(
     assert all(each.needs_health_check for each in siblings)
 
 
-def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):
+def test_overdue_waiters_are_woken_while_others_join(engine_of, unused_node):
     class Waiter:
         was_woken = False
 
@@ -173,7 +173,7 @@ def test_overdue_waiters_are_woken_while_others_join(engine_of, silent):
         def wake(self):
             self.was_woken = True
 
-    queue = queues.Queue(engine_of(silent.url), b"key", None)
+    queue = queues.Queue(engine_of(unused_node.url), b"key", None)
     waiters, newcomer = [Waiter() for _ in range(ITEM_COUNT)], Waiter()
     for waiter in waiters:
         queue.waiters.append(waiter)

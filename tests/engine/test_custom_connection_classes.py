@@ -24,9 +24,9 @@ from redbolt._pure.client_connector import ClientConnector
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import (
-    _QUIET,
+    _NO_SETINFO,
     SLACK,
-    OwnConnection,
+    UserDefinedConnection,
     duplicate_socket,
     eventually,
     fd_count,
@@ -34,11 +34,11 @@ from tests.support.clients import (
     raw,
 )
 from tests.support.processes import no_asan
-from tests.support.requests import InBackground, by_name
+from tests.support.requests import InBackground, by_command
 from tests.support.resp import OK, error, push, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, hang_up
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TOLERANCE = 0.15 * SLACK
 
@@ -99,12 +99,12 @@ def test_a_slow_connect_never_blocks_a_lock_longer_than_its_node_timeout(
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
         lock.acquire(blocking=False)
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 0.2 + TOLERANCE
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match="left out until it answers again"):
         lock.acquire(blocking=False)  # the node is known to be unresponsive
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < TOLERANCE
         assert gate.waiting == 1
 
@@ -116,9 +116,9 @@ def test_slow_connect_to_one_node_does_not_delay_the_others(valkeys: LocalNodes,
     for _ in range(5):
         started = time.monotonic()
         with lock:
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < TOLERANCE
-    with check_of_time():
+    with timing_check():
         assert gate.waiting == 1
 
 
@@ -138,7 +138,7 @@ def test_blocking_acquire_waits_for_a_slow_connect(valkey: LocalNode, gate: Conn
     eventually(lambda: time.monotonic() > begun + 0.3)  # so that several attempts find the gate closed
     gate.open.set()
     assert waiting.result()
-    with check_of_time():
+    with timing_check():
         assert gate.passed == 1
 
 
@@ -147,7 +147,7 @@ def test_a_connect_that_takes_seconds_is_not_abandoned(
     valkey: LocalNode, gate: ConnectGate, clock: Any
 ) -> None:
     """A custom connect has its own timeouts, so it may outlast the limit for unresponsive connections."""
-    lock = Lock(client_with(valkey, Gated, gate=gate, protocol=2, **_QUIET), "name", node_timeout=0.1)
+    lock = Lock(client_with(valkey, Gated, gate=gate, protocol=2, **_NO_SETINFO), "name", node_timeout=0.1)
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
     eventually(lambda: gate.waiting == 1)
@@ -157,7 +157,7 @@ def test_a_connect_that_takes_seconds_is_not_abandoned(
     gate.open.set()
     assert eventually(lambda: try_acquire(lock))
     lock.release()
-    with check_of_time():
+    with timing_check():
         assert gate.passed == 1
 
 
@@ -171,7 +171,7 @@ def test_connect_that_finishes_after_close_is_discarded(valkey: LocalNode, gate:
     redbolt.close()
     gate.open.set()
     eventually(lambda: gate.passed == 1 and fd_count() <= before and connect_thread_count() == 0)
-    with check_of_time():
+    with timing_check():
         assert b"name=Gated" not in raw(valkey, "CLIENT", "LIST")
 
 
@@ -350,14 +350,14 @@ def test_connection_with_unread_buffered_data_is_rejected(valkey: LocalNode) -> 
 def default_reply(argv: Argv) -> bytes | Step | None:
     if argv[0] == b"HELLO":
         return reply({"server": "redis", "proto": 3})
-    return by_name(SET=push("invalidate", ["x"]) + OK, EVAL=b":1\r\n", DELIFEQ=b":1\r\n", CLIENT=OK, PING=OK)(
-        argv
-    )
+    return by_command(
+        SET=push("invalidate", ["x"]) + OK, EVAL=b":1\r\n", DELIFEQ=b":1\r\n", CLIENT=OK, PING=OK
+    )(argv)
 
 
 def test_push_messages_between_replies_are_ignored() -> None:
     with ScriptedNode(answer=default_reply) as server:
-        lock = Lock(client_with(server, OwnConnection, protocol=3), "name")
+        lock = Lock(client_with(server, UserDefinedConnection, protocol=3), "name")
         with lock:
             server.peers[0].send(push("message", "channel", "text"))
         with lock:
@@ -373,7 +373,7 @@ def test_custom_connection_falls_back_if_the_server_lacks_hello(
         return missing if argv[0] == b"HELLO" else default_reply(argv)
 
     with ScriptedNode(answer=answer) as server:
-        lock = Lock(client_with(server, OwnConnection, **settings), "name")
+        lock = Lock(client_with(server, UserDefinedConnection, **settings), "name")
         assert lock.acquire(blocking=False)
         hello_count = len(server.received("HELLO"))
         assert hello_count <= 1  # older redis-py versions send HELLO only if ``protocol`` is given
@@ -387,7 +387,12 @@ def test_custom_connection_falls_back_if_the_server_lacks_hello(
 @pytest.mark.timing
 def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: LocalNode) -> None:
     """The kernel accepts the connect, and this handshake needs no reply: so a PING must be answered first."""
-    lock = Lock(client_with(valkey, OwnConnection, protocol=2, **_QUIET), "name", node_timeout=0.2, timeout=5)
+    lock = Lock(
+        client_with(valkey, UserDefinedConnection, protocol=2, **_NO_SETINFO),
+        "name",
+        node_timeout=0.2,
+        timeout=5,
+    )
     with lock:
         pass
     valkey.pause()
@@ -395,7 +400,7 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
         with pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         lock._lock_engine.close()
-        with check_of_time():
+        with timing_check():
             for _ in range(3):
                 with pytest.raises(NodesUnavailable, match="left out"):
                     lock.acquire(blocking=False)
@@ -406,7 +411,7 @@ def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: Local
 
 
 def test_custom_connection_is_replaced_after_client_kill(valkey: LocalNode) -> None:
-    lock = Lock(client_with(valkey, OwnConnection), "name")
+    lock = Lock(client_with(valkey, UserDefinedConnection), "name")
     for _ in range(3):
         with lock:
             pass
@@ -438,7 +443,7 @@ def test_a_custom_connection_is_disconnected_only_on_close(valkey: LocalNode) ->
 
 def test_garbage_collected_connect_closes_its_socket(valkey: LocalNode) -> None:
     before = fd_count()
-    node = Node.from_client(client_with(valkey, OwnConnection))
+    node = Node.from_client(client_with(valkey, UserDefinedConnection))
     assert node.dialer is not None
     connector = ClientConnector(node, node.dialer, lambda: None)
     connects = [connector.begin()]
@@ -454,7 +459,7 @@ def test_failure_to_start_a_connect_thread_is_reported_and_recoverable(
     def start(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    lock = Lock(client_with(valkey, OwnConnection), "name")
+    lock = Lock(client_with(valkey, UserDefinedConnection), "name")
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", start)
         with pytest.raises(NodesUnavailable, match="can't start new thread"):
@@ -480,7 +485,7 @@ def run_in_child(body: Any) -> bool:
 
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
-    lock = Lock(client_with(valkey, OwnConnection), "name", timeout=20)
+    lock = Lock(client_with(valkey, UserDefinedConnection), "name", timeout=20)
     before = socket_inodes()
     with lock:
         held = socket_inodes() - before
@@ -495,9 +500,11 @@ def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_fork_during_a_connect_closes_the_socket_in_the_child(valkey: LocalNode) -> None:
     """Only the thread that makes the connection knows its socket, and the child does not have that thread."""
-    with ScriptedNode(answer=by_name(SET=OK, HELLO=None, AUTH=None)) as silent:
+    with ScriptedNode(answer=by_command(SET=OK, HELLO=None, AUTH=None)) as silent:
         lock = Lock(
-            client_with(silent, OwnConnection, password="x", socket_timeout=1), "name", node_timeout=0.1
+            client_with(silent, UserDefinedConnection, password="x", socket_timeout=1),
+            "name",
+            node_timeout=0.1,
         )
         before = socket_inodes()
         with pytest.raises(NodesUnavailable):

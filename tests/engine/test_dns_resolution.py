@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.actors import WAYS
+from tests.support.actors import APIS
 from tests.support.clients import SLACK, raw
 from tests.support.processes import needs_preload
 from tests.support.programs import finish, program
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = needs_preload
 
@@ -79,13 +79,13 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def run_scenario(resolver: Path, tmp_path: Path, engine_kind: str) -> RunScenario:
-    """Run a scenario of `tests.support.programs.names`."""
+    """Run a scenario of `tests.support.programs.host_names`."""
     path = str(tmp_path / "ports")
     environment = {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}", "SEVERAL_PORTS": path}
 
     def call(scenario: str, **arguments: Any) -> Any:
         with program(
-            "names", scenario, environment=environment, path=path, engine_kind=engine_kind, **arguments
+            "host_names", scenario, environment=environment, path=path, engine_kind=engine_kind, **arguments
         ) as process:
             return json.loads(finish(process) or "null")
 
@@ -114,70 +114,74 @@ def two_urls(valkeys: LocalNodes) -> Iterator[list[str]]:
 
 @pytest.mark.slow
 @pytest.mark.timing
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
     run_scenario: RunScenario, silent_port: int, valkeys: LocalNodes, api: str
 ) -> None:
     """The next attempt starts with the next address. An address that worked is tried first from then on."""
-    first, second = run_scenario("silent", api=api, dead=silent_port, good=valkeys[0].port)
-    with check_of_time():
+    first, second = run_scenario("first_address_silent", api=api, dead=silent_port, good=valkeys[0].port)
+    with timing_check():
         assert first < 3 * SLACK
         assert second < 0.2 * SLACK
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 def test_the_next_address_is_tried_if_the_first_refuses_the_connection(
     run_scenario: RunScenario, valkeys: LocalNodes, api: str
 ) -> None:
     with socket.socket() as not_listening:
         not_listening.bind(("127.0.0.1", 0))
-        run_scenario("refusing", api=api, dead=not_listening.getsockname()[1], good=valkeys[0].port)
+        run_scenario(
+            "first_address_refuses", api=api, dead=not_listening.getsockname()[1], good=valkeys[0].port
+        )
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 def test_lock_follows_a_dns_change_after_a_failover(
     run_scenario: RunScenario, two_urls: list[str], api: str
 ) -> None:
-    run_scenario("moving", api=api, old=two_urls[0], new=two_urls[1])
+    run_scenario("name_moves", api=api, old=two_urls[0], new=two_urls[1])
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 def test_next_address_is_used_if_the_first_belongs_to_a_replica(
     run_scenario: RunScenario, two_urls: list[str], api: str
 ) -> None:
     run_scenario("replica_first", api=api, old=two_urls[0], new=two_urls[1])
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("cause", ["the server hangs up", "close", "fork", "a new event loop"])
 def test_new_connection_uses_the_current_dns_address(
     run_scenario: RunScenario, two_urls: list[str], api: str, cause: str
 ) -> None:
-    run_scenario("replaced", api=api, old=two_urls[0], new=two_urls[1], cause=cause)
+    run_scenario("primary_replaced", api=api, old=two_urls[0], new=two_urls[1], cause=cause)
 
 
 @pytest.mark.parametrize("event", ["moves", "gains an address", "gains an address, hangs up"])
 def test_additional_connection_stays_on_healthy_server_after_dns_change(run_scenario, two_urls, event):
-    assert run_scenario("additional", old=two_urls[0], new=two_urls[1], event=event) == [True, True]
-
-
-def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run_scenario, two_urls):
-    assert run_scenario("additional", old=two_urls[0], new=two_urls[1], event="moves, hangs up") == [
-        False,
-        False,
+    assert run_scenario("additional_connection", old=two_urls[0], new=two_urls[1], event=event) == [
+        True,
+        True,
     ]
 
 
+def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run_scenario, two_urls):
+    assert run_scenario(
+        "additional_connection", old=two_urls[0], new=two_urls[1], event="moves, hangs up"
+    ) == [False, False]
+
+
 def test_round_robin_dns_causes_no_extra_connections(run_scenario: RunScenario, two_urls: list[str]) -> None:
-    assert run_scenario("alternating", url=two_urls[0]) <= 2
+    assert run_scenario("alternating_addresses", url=two_urls[0]) <= 2
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("answer", ["hang", "no such name"])
 def test_last_known_address_is_used_while_dns_fails(
     run_scenario: RunScenario, two_urls: list[str], api: str, answer: str
 ) -> None:
-    run_scenario("unresolved", api=api, url=two_urls[0], answer=answer)
+    run_scenario("dns_fails", api=api, url=two_urls[0], answer=answer)
 
 
 def test_readonly_on_a_new_connection_causes_a_lookup(run_scenario: RunScenario, two_urls: list[str]) -> None:

@@ -17,11 +17,20 @@ from redbolt._redis.commands import ACQUIRE, EXISTS, EXTEND, RELEASE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import SLACK, eventually, thread_count
 from tests.support.processes import needs_full_backlog
-from tests.support.requests import TOKEN, InBackground, anew, ask, attempt, by_name, causes, said
+from tests.support.requests import (
+    TOKEN,
+    InBackground,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    with_new_engines,
+)
 from tests.support.resp import NIL, OK
-from tests.support.scripted import ScriptedNode, full_backlog
+from tests.support.scripted_node import ScriptedNode, full_backlog
 from tests.support.steps import Argv, expect, send, serve, split, tell, wait
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TOLERANCE = 0.15 * SLACK
 SILENT = b""  # no reply
@@ -35,7 +44,7 @@ def scripted_engine(
         stack.enter_context(
             ScriptedNode(one)
             if isinstance(one, list)
-            else ScriptedNode(answer=by_name(SET=one or None, EVAL=None))  # type: ignore[arg-type]
+            else ScriptedNode(answer=by_command(SET=one or None, EVAL=None))  # type: ignore[arg-type]
         )
         for one in nodes
     ]
@@ -46,11 +55,17 @@ def scripted_engine(
 
 
 def test_all_nodes_are_written_to_before_any_is_read(engine_of) -> None:
-    for late in anew(range(3)):
+    for late in with_new_engines(range(3)):
         written = [threading.Event() for _ in range(3)]
         others = [[wait(written[j]) for j in range(3) if j != i] for i in range(3)]
         scripts = [
-            [expect("SET"), tell(written[i]), *(others[i] if i == late else []), send(OK), serve(by_name())]
+            [
+                expect("SET"),
+                tell(written[i]),
+                *(others[i] if i == late else []),
+                send(OK),
+                serve(by_command()),
+            ]
             for i in range(3)
         ]
         with ExitStack() as stack:
@@ -89,10 +104,10 @@ def test_request_ends_as_soon_as_its_verdict_is_certain(
         if verdict is None:
             assert took >= 0.05 * SLACK
             assert "no answer within" in causes(votes)[4]
-        assert votes.yes == said(votes).count(YES)
-        assert votes.no == said(votes).count(NO)
+        assert votes.yes == node_votes(votes).count(YES)
+        assert votes.no == node_votes(votes).count(NO)
         assert votes.started_ns < votes.ended_ns
-        silent = {vote for vote, reply in zip(said(votes), replies, strict=True) if reply == SILENT}
+        silent = {vote for vote, reply in zip(node_votes(votes), replies, strict=True) if reply == SILENT}
         assert silent <= ({OPEN} if verdict is not None else {FAULT})
 
 
@@ -111,7 +126,7 @@ def send_command(engine: Engine, command: Command, token: bytes, quorum: int = 2
     if command is ACQUIRE:
         return attempt(engine, token=token, quorum=quorum)
     args = {RELEASE: (token,), EXTEND: (token, b"10000")}.get(command, ())
-    return ask(engine, command, *args, quorum=quorum)
+    return send_request(engine, command, *args, quorum=quorum)
 
 
 @pytest.mark.parametrize(("first", "late", "second", "yes", "no"), LATE_REPLIES.values(), ids=LATE_REPLIES)
@@ -120,21 +135,21 @@ def test_late_reply_is_not_counted_for_the_next_request(
 ) -> None:
     """Two nodes decide the first request; the third one replies to it during the second request."""
     connect = [expect("EXISTS"), send(b":1\r\n")]
-    for position in anew(range(len(late + no))):
+    for position in with_new_engines(range(len(late + no))):
         split_send = split(late + no, position, pause=0.001) if position else send(late + no)
         with ExitStack() as stack:
             _, engine = scripted_engine(
                 stack,
                 engine_of,
-                [*connect, expect(), send(late), expect(), send(yes), serve(by_name())],
-                [*connect, expect(), send(late), expect(), send(no), serve(by_name())],
-                [*connect, expect(), expect(), split_send, serve(by_name())],
+                [*connect, expect(), send(late), expect(), send(yes), serve(by_command())],
+                [*connect, expect(), send(late), expect(), send(no), serve(by_command())],
+                [*connect, expect(), expect(), split_send, serve(by_command())],
             )
-            ask(engine, EXISTS, quorum=3)
+            send_request(engine, EXISTS, quorum=3)
             send_command(engine, first, b"old")
             votes = send_command(engine, second, b"new")
             assert votes.verdict == REFUSED, f"cut at {position}"
-            assert said(votes)[1:] == [NO, NO]
+            assert node_votes(votes)[1:] == [NO, NO]
             engine.close()
 
 
@@ -142,15 +157,15 @@ def test_late_reply_is_not_counted_for_the_next_request(
 def test_reply_to_an_undo_is_not_counted_for_the_next_request(engine_of) -> None:
     """The undo of an attempt is answered during the next request, which also sends a delete to the node."""
     with ScriptedNode(
-        [expect("SET"), expect("EVAL"), expect("EVAL"), send(OK + b":1\r\n:0\r\n"), serve(by_name())]
+        [expect("SET"), expect("EVAL"), expect("EVAL"), send(OK + b":1\r\n:0\r\n"), serve(by_command())]
     ) as node:
         engine = engine_of(node.url)
         assert attempt(engine, limit=0.02).verdict == UNDECIDED
         eventually(lambda: node.received("SET"))
-        votes = ask(engine, RELEASE, TOKEN)
+        votes = send_request(engine, RELEASE, TOKEN)
         assert votes.deleted == 0
-        with check_of_time():
-            assert said(votes) == [YES]
+        with timing_check():
+            assert node_votes(votes) == [YES]
         engine.close()
 
 
@@ -168,14 +183,14 @@ def test_an_attempt_reports_which_nodes_may_have_executed_it(engine_of) -> None:
             closed_port = listener.getsockname()[1]
         engine = engine_of(*(node.url for node in nodes), f"redis://127.0.0.1:{closed_port}")
         votes = attempt(engine, quorum=3)
-        assert said(votes) == [YES, NO, FAULT, OPEN, FAULT]
+        assert node_votes(votes) == [YES, NO, FAULT, OPEN, FAULT]
         assert votes.maybe_written == 0b01101
         engine.close()
 
 
 def test_release_is_sent_only_to_nodes_that_may_have_the_token(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(EVAL=b":1\r\n"))) for _ in range(3)]
         engine = engine_of(*(node.url for node in nodes))
         votes = engine.votes()
         engine.request(votes, RELEASE, b"name", (TOKEN,), 3, 2_000_000_000, 0b101)
@@ -197,7 +212,7 @@ def test_a_request_starts_no_threads(engine_of) -> None:
         return OK
 
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=count))) for _ in range(5)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=count))) for _ in range(5)]
         engine = engine_of(*(node.url for node in nodes))
         attempt(engine, quorum=5)  # connects: after this each scripted node has a thread of its own
         eventually(lambda: all(len(node.peers) == 1 for node in nodes))
@@ -215,7 +230,7 @@ def test_concurrent_threads_use_separate_connections(engine_of) -> None:
         barrier.wait(5)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_after_barrier)) as node:
+    with ScriptedNode(answer=by_command(SET=reply_after_barrier)) as node:
         engine = engine_of(node.url)
         connections = []
         for _ in range(4):
@@ -227,7 +242,7 @@ def test_concurrent_threads_use_separate_connections(engine_of) -> None:
 
 
 def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         parent_token = attempt(engine, token=None).token
         with warnings.catch_warnings():
@@ -237,7 +252,7 @@ def test_a_forked_child_makes_connections_of_its_own(engine_of) -> None:
             child = os.fork()
         if child == 0:
             try:
-                os._exit(0 if said(attempt(engine, token=None)) == [YES] else 1)
+                os._exit(0 if node_votes(attempt(engine, token=None)) == [YES] else 1)
             finally:
                 os._exit(2)
         assert os.waitpid(child, 0)[1] == 0
@@ -263,9 +278,12 @@ def test_hanging_connect_fails_at_the_node_timeout(engine_of, socket_path: str, 
         engine = engine_of(f"redis://127.0.0.1:{name[1]}" if family == socket.AF_INET else f"unix://{name}")
         started = time.monotonic()
         votes = attempt(engine, limit=0.1)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
-        assert (said(votes), causes(votes)) == ([FAULT], [f"no connection within {round(100 * SLACK)} ms"])
+        assert (node_votes(votes), causes(votes)) == (
+            [FAULT],
+            [f"no connection within {round(100 * SLACK)} ms"],
+        )
         engine.close()
 
 
@@ -275,21 +293,21 @@ def test_a_refused_connection_is_reported_at_once(engine_of) -> None:
         port = listener.getsockname()[1]
     started = time.monotonic()
     votes = attempt(engine_of(f"redis://127.0.0.1:{port}"), limit=5.0)
-    assert (said(votes), causes(votes)) == ([FAULT], ["Connection refused"])
-    with check_of_time():
+    assert (node_votes(votes), causes(votes)) == ([FAULT], ["Connection refused"])
+    with timing_check():
         assert time.monotonic() - started < TOLERANCE
 
 
 def test_a_missing_unix_socket_is_reported_at_once(engine_of, socket_path: str) -> None:
     votes = attempt(engine_of(f"unix://{socket_path}"), limit=5.0)
-    assert (said(votes), causes(votes)) == ([FAULT], ["No such file or directory"])
+    assert (node_votes(votes), causes(votes)) == ([FAULT], ["No such file or directory"])
 
 
 @pytest.mark.timing
 def test_unresolvable_host_name_fails_within_the_node_timeout(engine_of) -> None:
     started = time.monotonic()
     votes = attempt(engine_of("redis://no-such-host.invalid:6379"), limit=0.1)
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
-    assert said(votes) == [FAULT]
+    assert node_votes(votes) == [FAULT]
     assert causes(votes)[0]

@@ -15,11 +15,21 @@ from redbolt._redis.server_errors import ErrorCategory, classify_error
 from tests.engine.test_commands import Case, check_votes, redis_command_name
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish
-from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+    with_new_engines,
+)
 from tests.support.resp import NIL, OK, command, error, push
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, ignore_rest, send, split
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 CHUNK_DELAY = 0.0003  # seconds between two pieces
 RESP3_NIL = b"_\r\n"
@@ -139,14 +149,16 @@ def split_points(reply: bytes) -> list[tuple[int, ...]]:
 
 
 def send_command(engine, program: Command) -> Votes:
-    return attempt(engine) if program is ACQUIRE else ask(engine, program, *ARGUMENTS[program])
+    return attempt(engine) if program is ACQUIRE else send_request(engine, program, *ARGUMENTS[program])
 
 
 @pytest.mark.parametrize("case", [*VOTES, *OUT_OF_BAND_CASES], ids=str)
 def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -> None:
     offsets: tuple[int, ...] = ()
     variants = [variant[0].decode() for variant in case.program.variants]
-    answer = by_name(**dict.fromkeys(variants, lambda argv: split(case.reply, *offsets, pause=CHUNK_DELAY)))
+    answer = by_command(
+        **dict.fromkeys(variants, lambda argv: split(case.reply, *offsets, pause=CHUNK_DELAY))
+    )
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), case.program)
         for offsets in split_points(case.reply):
@@ -197,15 +209,15 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
                 ignore_rest(),
             ]
             # A script ends only when the client disconnects. All nodes stay, so that each has its own port.
-            node = stack.enter_context(ScriptedNode(script, answer=by_name()))
+            node = stack.enter_context(ScriptedNode(script, answer=by_command()))
             engines.append(warmed_up(engine_of(node.url), case.program))
             check_votes(case, send_command(engines[-1], case.program), offsets)
         eventually(lambda: not any(engine.pending(TOKEN) for engine in engines), what="it is undone")
 
 
 def test_attempt_with_a_mismatched_reply_is_undone(engine_of) -> None:
-    with ScriptedNode([expect("SET"), send(b":1\r\n"), ignore_rest()], answer=by_name()) as node:
-        assert said(attempt(engine_of(node.url))) == [FAULT]
+    with ScriptedNode([expect("SET"), send(b":1\r\n"), ignore_rest()], answer=by_command()) as node:
+        assert node_votes(attempt(engine_of(node.url))) == [FAULT]
         undo = eventually(lambda: node.received("EVAL"))
         assert undo[0].argv[2:] == (b"1", KEY, TOKEN)
         assert undo[0].connection == 1
@@ -243,8 +255,8 @@ def test_every_command_is_sent_byte_for_byte(engine_of, key: bytes, token: bytes
             (TYPE, ()),
             (RELEASE, (token,)),
         ):
-            rounds.append(ask(engine, program, *args, key=key))
-        assert [said(votes) for votes in rounds] == [[YES]] * 6
+            rounds.append(send_request(engine, program, *args, key=key))
+        assert [node_votes(votes) for votes in rounds] == [[YES]] * 6
         assert [votes.token for votes in (rounds[0], rounds[1], rounds[-1])] == [token] * 3
 
 
@@ -259,7 +271,7 @@ def url_with_credentials(node: ScriptedNode) -> str:
 
 def test_a_handshake_is_answered_before_anything_else_is_sent(engine_of) -> None:
     replies = OK + OK
-    for offsets in anew(split_points(replies)):
+    for offsets in with_new_engines(split_points(replies)):
         script = [
             expect(AUTH_AND_SELECT),
             split(replies, *offsets, pause=CHUNK_DELAY),
@@ -269,7 +281,7 @@ def test_a_handshake_is_answered_before_anything_else_is_sent(engine_of) -> None
         ]
         with ScriptedNode(script) as node:
             engine = engine_of(url_with_credentials(node))
-            assert said(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [YES]
             engine.close()
 
 
@@ -278,9 +290,9 @@ def test_node_that_does_not_finish_the_handshake_gets_no_commands(engine_of) -> 
     with ScriptedNode([expect(AUTH_AND_SELECT), send(OK), ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(url_with_credentials(node))
         votes = attempt(engine, limit=0.05)
-        assert said(votes) == [FAULT]
+        assert node_votes(votes) == [FAULT]
         assert f"within {round(50 * SLACK)} ms" in causes(votes)[0]
-        with check_of_time():
+        with timing_check():
             assert [command.name for command in node.received()] == ["AUTH", "SELECT"]
         engine.close()
 
@@ -305,11 +317,11 @@ def test_rejected_handshake_is_a_node_fault_and_no_command_is_sent(
 ) -> None:
     message = next(reply for reply in replies if reply != OK)[1:-2].decode()
     stream = b"".join(replies)
-    for offsets in anew([(), (len(replies[0]),), tuple(range(1, len(stream)))]):
+    for offsets in with_new_engines([(), (len(replies[0]),), tuple(range(1, len(stream)))]):
         script = [expect(AUTH_AND_SELECT), split(stream, *offsets, pause=CHUNK_DELAY), ignore_rest()]
-        with ScriptedNode(script, answer=by_name(AUTH=replies[0], SELECT=replies[1])) as node:
+        with ScriptedNode(script, answer=by_command(AUTH=replies[0], SELECT=replies[1])) as node:
             votes = attempt(engine_of(url_with_credentials(node)))
-            assert (said(votes), causes(votes)) == ([FAULT], [message])
+            assert (node_votes(votes), causes(votes)) == ([FAULT], [message])
             assert {command.name for command in node.received()} <= {"AUTH", "SELECT"}
 
 

@@ -18,12 +18,12 @@ from redbolt._redis.commands import EXTEND, HAND_OFF, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.support.actors import LIMIT, WAYS
+from tests.support.actors import APIS, NODE_TIMEOUT
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.leases import settled
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, said, warmed_up
+from tests.support.leases import wait_for_replies
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, node_votes, send_request, warmed_up
 from tests.support.resp import command, error, reply_length
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv
 
 LOADING = "LOADING Valkey is loading the dataset in memory"
@@ -140,7 +140,7 @@ def test_a_release_reaches_a_server_that_was_busy_with_a_script(make, valkey) ->
     eventually(lambda: not raw(valkey, "EXISTS", KEY))
 
 
-@pytest.mark.parametrize("mode", WAYS)
+@pytest.mark.parametrize("mode", APIS)
 @pytest.mark.parametrize("operation", ["attempt", "release"])
 @pytest.mark.parametrize("lock_type", LOCKS)
 def test_failed_undo_is_retried_for_each_lock_type(
@@ -148,7 +148,7 @@ def test_failed_undo_is_retried_for_each_lock_type(
 ) -> None:
     """The retry happens although the program makes no further call and its event loop has ended."""
     api = redbolt if mode == "threads" else redbolt.asyncio
-    options = {"engine": engine_kind, "node_timeout": LIMIT}
+    options = {"engine": engine_kind, "node_timeout": NODE_TIMEOUT}
     other = LOCKS["write" if lock_type == "read" else lock_type](redbolt, valkey.url, **options)
     with other:
         pass  # the scripts are in the cache
@@ -179,7 +179,7 @@ def test_failed_undo_is_retried_for_each_lock_type(
 def test_failed_release_is_retried_for_a_minute_with_backoff(engine_of, error_proxy, clock) -> None:
     engine = engine_of(error_proxy.url)
     error_proxy.error = LOADING
-    assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+    assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
     error_proxy.wait_for_retries(3)
     times = [command.at for command in error_proxy.received()]
     assert min(later - earlier for earlier, later in itertools.pairwise(times)) > 0.09
@@ -189,25 +189,25 @@ def test_failed_release_is_retried_for_a_minute_with_backoff(engine_of, error_pr
         assert engine.pending(TOKEN)
         assert engine.idle_since_ns() is None
     clock(16)
-    settled(engine)
+    wait_for_replies(engine)
 
 
 @pytest.mark.parametrize("text", ["NOPERM this user has no permissions", "MOVED 1 127.0.0.1:1"])
 def test_delete_is_not_retried_after_a_permanent_error(engine_of, error_proxy, text) -> None:
     engine = engine_of(error_proxy.url)
     error_proxy.error = LOADING
-    assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+    assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
     error_proxy.wait_for_retries()
     error_proxy.error = text
-    settled(engine)
+    wait_for_replies(engine)
 
 
 def test_undo_of_a_rejected_attempt_is_not_retried(engine_of, error_proxy) -> None:
     """Otherwise a busy program would accumulate thousands of undos while its server is loading."""
     engine = engine_of(error_proxy.url)
     error_proxy.error = LOADING
-    assert said(attempt(engine, lease=60)) == [FAULT]
-    settled(engine)
+    assert node_votes(attempt(engine, lease=60)) == [FAULT]
+    wait_for_replies(engine)
     assert [argv[0] for argv in error_proxy.failed] == [b"SET", b"EVAL"]
 
 
@@ -220,11 +220,11 @@ def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, va
             return super()._forward(argv)
 
     with SingleErrorProxy(valkey) as error_proxy:
-        with redbolt.ReentrantLock(error_proxy.url, "name", engine=engine_kind, node_timeout=LIMIT):
+        with redbolt.ReentrantLock(error_proxy.url, "name", engine=engine_kind, node_timeout=NODE_TIMEOUT):
             pass  # from now on, the connection sends the script's digest
         error_proxy.executes = 1
         assert not redbolt.ReentrantLock(
-            error_proxy.url, "name", engine=engine_kind, node_timeout=LIMIT
+            error_proxy.url, "name", engine=engine_kind, node_timeout=NODE_TIMEOUT
         ).acquire(blocking=False)
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
 
@@ -233,8 +233,8 @@ def test_proxy_timeout_error_is_not_treated_as_an_unknown_command(engine_of, err
     """The next variant would execute the command a second time."""
     engine = warmed_up(engine_of(error_proxy.url), EXTEND)
     error_proxy.error = TIMED_OUT
-    assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
-    assert said(ask(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
+    assert node_votes(send_request(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
+    assert node_votes(send_request(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
     assert [argv[0] for argv in error_proxy.failed] == [b"SET", b"SET"]
 
 
@@ -256,17 +256,17 @@ def test_a_node_has_no_vote_on_a_token_until_its_failed_delete_is_done(engine_of
     with DeleteErrorProxy(valkey) as error_proxy:
         engine = engine_of(error_proxy.url)
         error_proxy.error = LOADING
-        assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
         for _ in range(3):
-            assert said(attempt(engine)) == [FAULT]
+            assert node_votes(attempt(engine)) == [FAULT]
             raw(valkey, "SET", KEY, TOKEN)
-            assert said(ask(engine, EXTEND, TOKEN, b"60000")) == [FAULT]
+            assert node_votes(send_request(engine, EXTEND, TOKEN, b"60000")) == [FAULT]
             raw(valkey, "DEL", KEY)
             error_proxy.wait_for_retries(1)
-        assert said(attempt(engine, b"other")) == [YES]
+        assert node_votes(attempt(engine, b"other")) == [YES]
         error_proxy.error = ""
-        settled(engine)
-        assert said(attempt(engine)) == [YES]
+        wait_for_replies(engine)
+        assert node_votes(attempt(engine)) == [YES]
 
 
 def test_retried_delete_spares_a_later_acquisition_with_the_same_token(make, engine_of, valkey) -> None:
@@ -281,7 +281,7 @@ def test_retried_delete_spares_a_later_acquisition_with_the_same_token(make, eng
         error_proxy.wait_for_retries()
         error_proxy.error = ""
         assert waiting.result()
-        settled(engine_of(error_proxy.url), b"mine")
+        wait_for_replies(engine_of(error_proxy.url), b"mine")
         assert raw(valkey, "GET", KEY) == b"mine"
         second.release()
 
@@ -289,25 +289,25 @@ def test_retried_delete_spares_a_later_acquisition_with_the_same_token(make, eng
 def test_the_failed_undo_of_a_hand_off_is_pending_for_both_tokens(engine_of, valkey, error_proxy) -> None:
     engine = engine_of(error_proxy.url)
     error_proxy.error = TIMED_OUT
-    settings = Settings(60_000, 1, 0, int(LIMIT * 1e9), HAND_OFF)
+    settings = Settings(60_000, 1, 0, int(NODE_TIMEOUT * 1e9), HAND_OFF)
     assert not engine.attempt(engine.votes(), KEY, b"next", settings, (TOKEN,))
     eventually(lambda: engine.pending(b"next") and len(error_proxy.failed) > 2, what="the undo is repeated")
     assert engine.pending(TOKEN)
     error_proxy.error = ""
-    settled(engine)
+    wait_for_replies(engine)
     assert attempt(engine).verdict == GRANTED
 
 
 def test_successful_release_cancels_the_background_retry(engine_of, error_proxy) -> None:
     engine = engine_of(error_proxy.url)
     error_proxy.error = LOADING
-    assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+    assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
     error_proxy.error = ""
-    assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+    assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
     assert not engine.pending(TOKEN) or error_proxy.received("EVAL")  # unless the watchdog was quicker
 
 
-@pytest.mark.parametrize("mode", WAYS)
+@pytest.mark.parametrize("mode", APIS)
 def test_redis_py_compatible_lock_can_retry_a_rejected_release(
     engine_kind, valkey, error_proxy, mode
 ) -> None:

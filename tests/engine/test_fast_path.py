@@ -11,7 +11,7 @@ from redbolt._redis.quorum import GRANTED, REFUSED, YES
 from tests.support.clients import eventually
 from tests.support.requests import attempt
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import handshake
 
 NIL = b"$-1\r\n"

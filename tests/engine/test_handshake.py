@@ -14,9 +14,9 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.processes import needs_full_backlog
 from tests.support.resp import OK, error, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Answer, Argv, Step, hang_up
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 UNKNOWN = "ERR unknown command '{}', with args beginning with: {}"
 
@@ -272,7 +272,7 @@ def test_connect_timeout_applies_if_shorter_than_the_node_timeout(engine_kind: s
                 lock.acquire(blocking=False)
             took = time.monotonic() - started
             assert took >= 0.1
-            with check_of_time():
+            with timing_check():
                 assert took < 0.1 + 0.15 * SLACK
         finally:
             for filler in fillers:

@@ -13,14 +13,14 @@ import redbolt
 import redbolt.asyncio
 from redbolt import RedLock
 from redbolt._redis.timeouts import adaptive_timeout_ns, max_timeout_ns, remaining_timeout_ns
-from tests.conftest import KINDS
+from tests.conftest import ENGINE_KINDS
+from tests.support.added_rtt import DistantServers
 from tests.support.clients import eventually
-from tests.support.distance import DistantServers
 from tests.support.event_loops import awaited
-from tests.support.lock_uses import limit_ms
+from tests.support.lock_uses import reported_timeout_ms
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 APIS = redbolt, redbolt.asyncio
@@ -122,7 +122,7 @@ def test_sentinel_and_cluster_locks_work_with_default_timeouts_at_high_rtt(remot
         for start in (remote_servers.sentinel, remote_servers.cluster)
         for tls in (False, True)
     ]
-    cases = list(zip(product(urls, APIS), cycle([*KINDS, *reversed(KINDS)])))
+    cases = list(zip(product(urls, APIS), cycle([*ENGINE_KINDS, *reversed(ENGINE_KINDS)])))
     idle = threading.Barrier(len(cases), lambda: clock(300), timeout=10)
 
     async def use(case, engine_kind):
@@ -147,7 +147,7 @@ def test_locker_acquire_and_unlock_by_key_work_at_high_rtt(engine_kind, api, rem
 
     async def use():
         token = await awaited(locker.acquire("key", 30, 1))
-        with check_of_time():
+        with timing_check():
             assert token
             assert await awaited(manager.unlock("key", token))
 
@@ -185,9 +185,9 @@ def test_first_call_times_out_after_a_second_unless_node_timeout_is_given(
         # Must not share a profile with node_timeout=0.05.
         RedLock([proxy.url], "name", 0.8, engine=engine_kind)
         lock = RedLock([proxy.url], "name", 0.8, engine=engine_kind, **options)
-        with check_of_time():
-            assert limit_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
-        proxy.heal()
+        with timing_check():
+            assert reported_timeout_ms(pickle.loads(pickle.dumps(lock)) if pickled else lock) == expected
+        proxy.clear_faults()
         redbolt.close()
 
 

@@ -16,9 +16,9 @@ from redbolt._engine import Engine, Settings
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import FAULT, NO, YES
 from tests.support.clients import SLACK, eventually
-from tests.support.requests import anew, attempt, by_name, causes, said
+from tests.support.requests import attempt, by_command, causes, node_votes, with_new_engines
 from tests.support.resp import NIL, OK, error, push
-from tests.support.scripted import Peer, ScriptedNode
+from tests.support.scripted_node import Peer, ScriptedNode
 from tests.support.steps import (
     Step,
     expect,
@@ -32,7 +32,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 MAX_CLIENTS_ERROR = "ERR max number of clients reached"
 TOLERANCE = 0.15 * SLACK
@@ -46,9 +46,9 @@ MAX_FLOOD_BYTES = 1 << 28  # bytes after which a flood ends, if the client reads
 def test_unsolicited_reply_is_never_matched_to_the_next_command(engine_of, clock, unsolicited: bytes) -> None:
     proceed, sent = threading.Event(), threading.Event()
     script = [expect("SET"), send(OK), wait(proceed), send(unsolicited), tell(sent), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(SET=NIL)) as node:
+    with ScriptedNode(script, answer=by_command(SET=NIL)) as node:
         engine = engine_of(node.url)
-        assert said(attempt(engine)) == [YES]
+        assert node_votes(attempt(engine)) == [YES]
         proceed.set()
         assert sent.wait(5)
         clock(0.01)  # an engine must check a connection for stray data only after idle time
@@ -60,7 +60,7 @@ def assert_refused_on_new_connection(engine: Engine, node: ScriptedNode) -> None
     seen: list[int] = []
 
     def refused() -> bool:
-        seen.extend(said(attempt(engine)))
+        seen.extend(node_votes(attempt(engine)))
         return seen[-1] == NO
 
     eventually(refused)
@@ -69,30 +69,32 @@ def assert_refused_on_new_connection(engine: Engine, node: ScriptedNode) -> None
 
 
 def test_extra_reply_in_the_same_packet_closes_the_connection(engine_of) -> None:
-    for second in anew([OK, b":1\r\n", NIL]):
-        with ScriptedNode([expect("SET"), send(OK + second), expect_end()], answer=by_name(SET=NIL)) as node:
+    for second in with_new_engines([OK, b":1\r\n", NIL]):
+        with ScriptedNode(
+            [expect("SET"), send(OK + second), expect_end()], answer=by_command(SET=NIL)
+        ) as node:
             engine = engine_of(node.url)
-            assert said(attempt(engine)) == [YES]
-            assert said(attempt(engine)) == [NO]
+            assert node_votes(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [NO]
             assert [command.connection for command in node.received("SET")] == [0, 1]
 
 
 def test_the_max_clients_error_of_a_server_is_reported_as_the_cause(engine_of) -> None:
     with ScriptedNode(
-        [expect("SET"), send(error(MAX_CLIENTS_ERROR)), hang_up()], answer=by_name(SET=OK)
+        [expect("SET"), send(error(MAX_CLIENTS_ERROR)), hang_up()], answer=by_command(SET=OK)
     ) as node:
         engine = engine_of(node.url)
         votes = attempt(engine)
-        assert (said(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
-        eventually(lambda: said(attempt(engine)) == [YES])
+        assert (node_votes(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
+        eventually(lambda: node_votes(attempt(engine)) == [YES])
 
 
 def test_max_clients_error_sent_before_any_command_is_reported(engine_of) -> None:
     script = [send(error(MAX_CLIENTS_ERROR), may_fail=True), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
         votes = attempt(engine)
-        assert (said(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
+        assert (node_votes(votes), causes(votes)) == ([FAULT], [MAX_CLIENTS_ERROR])
         assert not node.received("SET")
 
 
@@ -118,26 +120,26 @@ GARBAGE = (
 
 @pytest.mark.parametrize("garbage", GARBAGE, ids=repr)
 def test_garbage_is_a_fault_and_ends_the_connection(engine_of, garbage: bytes) -> None:
-    for before in anew([b"", push("invalidate", None)]):
+    for before in with_new_engines([b"", push("invalidate", None)]):
         with ScriptedNode(
-            [expect("SET"), send(before + garbage), ignore_rest()], answer=by_name(SET=NIL)
+            [expect("SET"), send(before + garbage), ignore_rest()], answer=by_command(SET=NIL)
         ) as node:
             engine = engine_of(node.url)
             started = time.monotonic()
             votes = attempt(engine, limit=5.0)
-            assert said(votes) == [FAULT]
+            assert node_votes(votes) == [FAULT]
             assert causes(votes) != [""]
             assert time.monotonic() - started < 4.0 * SLACK, "it waited for more"
             assert_refused_on_new_connection(engine, node)
 
 
 def test_garbage_after_a_valid_reply_does_not_change_the_vote(engine_of) -> None:
-    for garbage in anew(GARBAGE):
+    for garbage in with_new_engines(GARBAGE):
         with ScriptedNode(
-            [expect("SET"), send(OK + garbage), ignore_rest()], answer=by_name(SET=NIL)
+            [expect("SET"), send(OK + garbage), ignore_rest()], answer=by_command(SET=NIL)
         ) as node:
             engine = engine_of(node.url)
-            assert said(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [YES]
             assert_refused_on_new_connection(engine, node)
 
 
@@ -196,21 +198,21 @@ ENDLESS_REPLIES = {
 @pytest.mark.parametrize(("start", "block"), ENDLESS_REPLIES.values(), ids=ENDLESS_REPLIES)
 def test_endless_reply_fails_the_request_with_bounded_memory(engine_of, start: bytes, block: bytes) -> None:
     sent: list[int] = []
-    with ScriptedNode([expect("SET"), flood(start, block, sent)], answer=by_name(SET=OK)) as node:
+    with ScriptedNode([expect("SET"), flood(start, block, sent)], answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         with memory_grows_at_most(16):
             started = time.monotonic()
             votes = attempt(engine, limit=5.0)
-            assert said(votes) == [FAULT]
+            assert node_votes(votes) == [FAULT]
             assert "no answer" not in causes(votes)[0]
             assert time.monotonic() - started < 4.0 * SLACK
-            eventually(lambda: said(attempt(engine, token=b"later")) == [YES])
+            eventually(lambda: node_votes(attempt(engine, token=b"later")) == [YES])
 
 
 @pytest.mark.slow
 def test_endless_value_is_discarded_until_the_timeout(engine_of) -> None:
     script = [expect("SET"), expect("GET"), flood(b"+OK\r\n$9000000000000000000\r\n", b"x" * 65_536, [])]
-    with ScriptedNode([*script, ignore_rest()], answer=by_name(SET=OK, EVAL=b":0\r\n")) as node:
+    with ScriptedNode([*script, ignore_rest()], answer=by_command(SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
         votes = engine.votes(pack_command((b"GET", b"data")), 1)
         with memory_grows_at_most(16):
@@ -231,19 +233,19 @@ def test_endless_value_is_discarded_until_the_timeout(engine_of) -> None:
     ids=repr,
 )
 def test_a_giant_length_allocates_nothing(engine_of, head: bytes) -> None:
-    with ScriptedNode(answer=by_name(SET=head)) as node:
+    with ScriptedNode(answer=by_command(SET=head)) as node:
         engine = engine_of(node.url)
         with memory_grows_at_most(4):
-            assert said(attempt(engine, limit=0.05)) == [FAULT]
+            assert node_votes(attempt(engine, limit=0.05)) == [FAULT]
 
 
 @pytest.mark.parametrize("depth", [8, 100, 10_000, 200_000])
 def test_deeply_nested_reply_is_a_fault_and_the_engine_recovers(engine_of, depth: int) -> None:
     nested = b"*1\r\n" * depth + b"+OK\r\n"
-    with ScriptedNode([expect("SET"), send(nested), ignore_rest()], answer=by_name(SET=OK)) as node:
+    with ScriptedNode([expect("SET"), send(nested), ignore_rest()], answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
-        assert said(attempt(engine)) == [FAULT]
-        eventually(lambda: said(attempt(engine, token=b"later")) == [YES])
+        assert node_votes(attempt(engine)) == [FAULT]
+        eventually(lambda: node_votes(attempt(engine, token=b"later")) == [YES])
 
 
 FLOODS = {
@@ -260,20 +262,20 @@ FLOODS = {
 def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of, block: bytes) -> None:
     """The request reads the start of the flood, and the watchdog then drains the connection."""
     with ScriptedNode(
-        [expect("SET"), flood(b"", block, [], 0.5), serve(by_name())], answer=by_name(), timeout=20
+        [expect("SET"), flood(b"", block, [], 0.5), serve(by_command())], answer=by_command(), timeout=20
     ) as node:
         engine = engine_of(node.url)
         started = time.monotonic()
         attempt(engine, limit=0.1)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 0.1 * SLACK + TOLERANCE
         started = time.monotonic()
         engine.pending(b"some token")
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < TOLERANCE, "the watchdog is held up"
         eventually(lambda: node.received("SET"))
         engine.close()
-        with check_of_time():
+        with timing_check():
             node.check()  # the pure engine needs seconds of processor time to read the whole flood
 
 
@@ -281,13 +283,13 @@ def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
     begun = threading.Event()
     pushes = flood(b"", push("m", b"x" * 60_000), [], 0.3)
     with ScriptedNode(
-        [expect("SET"), send(OK), tell(begun), pushes, serve(by_name(SET=OK))], answer=by_name()
+        [expect("SET"), send(OK), tell(begun), pushes, serve(by_command(SET=OK))], answer=by_command()
     ) as node:
         engine = engine_of(node.url)
-        assert said(attempt(engine)) == [YES]
+        assert node_votes(attempt(engine)) == [YES]
         begun.wait(5)
         with memory_grows_at_most(16):
-            eventually(lambda: said(attempt(engine, limit=0.3)) == [YES])
+            eventually(lambda: node_votes(attempt(engine, limit=0.3)) == [YES])
         engine.close()
 
 
@@ -303,7 +305,7 @@ def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
     def first_in_queue(argv):
         return b"+0 1 30000 ticket\r\n" if b"join" in argv else b":1\r\n"
 
-    held = by_name(
+    held = by_command(
         SET=lambda argv: next(answers),
         EVAL=first_in_queue,
         PTTL=b":30000\r\n",
@@ -312,7 +314,7 @@ def test_a_waiter_retries_on_its_connection_if_the_server_refuses_another(
     )
     with ScriptedNode([serve(lambda argv: handshake(argv) or held(argv))], answer=lambda argv: how) as node:
         lock = Lock(node.url, "name", node_timeout=0.1 * SLACK, sleep=0.01, engine=engine_kind)
-        with check_of_time():
+        with timing_check():
             assert lock.acquire(blocking_timeout=5 * SLACK) is True
             assert len(node.received("SET")) == 5
         lock.release()

@@ -20,14 +20,14 @@ from redbolt import Lock, NodesUnavailable
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import SLACK, eventually, our_sockets, raw, watchdogs
-from tests.support.key_trackers import watchers
+from tests.support.clients import SLACK, eventually, raw, sockets_to_port, watchdog_thread_ids
+from tests.support.key_trackers import tracking_clients
 from tests.support.middlebox import Middlebox
-from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes
 from tests.support.resp import OK, PONG, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Step, expect, hang_up, send, wait
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NAME = "name"
 
@@ -48,11 +48,11 @@ def test_acquire_is_fast_after_a_middlebox_drops_the_idle_connection(
         started = time.monotonic()
         assert lock.acquire(blocking=False)
         lock.release()
-        with check_of_time():  # a PING may take a quarter of the timeout, at most 250 ms
+        with timing_check():  # a PING may take a quarter of the timeout, at most 250 ms
             assert time.monotonic() - started < 0.25 + 0.3 * SLACK
         clock(600)
         middlebox.forget(reset)
-    with check_of_time():
+    with timing_check():
         assert len(middlebox.accepted) <= 8
 
 
@@ -80,11 +80,11 @@ def test_redlock_is_fast_after_the_idle_connections_to_all_nodes_are_dropped(
         lock = make([middlebox.url for middlebox in middleboxes])
         for _ in range(3):
             started = time.monotonic()
-            with check_of_time():
+            with timing_check():
                 assert lock.acquire(blocking=False)
             lease = lock.lease if isinstance(lock, Lock) else None
             lock.release()
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < 0.25 + 0.3 * SLACK
             if lease is not None:  # a reply that is due while the clock jumps would be late
                 eventually(lambda lease=lease: not lock._lock_engine.pending(lease.value))
@@ -113,7 +113,7 @@ def test_renewals_continue_after_a_middlebox_drops_the_idle_connection(
 
 
 def test_recently_used_connection_is_not_pinged(engine_of: Callable[..., Any]) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, PING=PONG, DELIFEQ=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, PING=PONG, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
         for _ in range(20):
             attempt(engine)
@@ -126,10 +126,10 @@ def test_idle_connection_is_pinged_before_use(
     engine_of: Callable[..., Any], clock: Callable[[float], None], answer: bytes | Step
 ) -> None:
     """Any reply to the PING is enough. If the node hangs up, the same request connects again."""
-    with ScriptedNode(answer=by_name(SET=OK, PING=answer)) as node:
+    with ScriptedNode(answer=by_command(SET=OK, PING=answer)) as node:
         engine = engine_of(node.url)
         for _ in range(3):
-            assert said(attempt(engine)) == [1]
+            assert node_votes(attempt(engine)) == [1]
             clock(56)
         names = [command.name for command in node.received()]
         assert names[:3] == ["SET", "PING", "SET"]
@@ -148,7 +148,7 @@ def test_an_unresponsive_node_is_reported_within_its_timeout_after_idle_time(
     started = time.monotonic()
     with pytest.raises(NodesUnavailable, match=r"no answer|no connection"):
         lock.acquire(blocking=False)
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 0.2 * SLACK + 0.3 * SLACK
     valkey.resume()
     eventually(lambda: try_acquire(lock))
@@ -166,11 +166,11 @@ def try_acquire(lock: Any) -> bool:
 
 
 def test_connection_idle_for_under_55_seconds_is_not_pinged(engine_of, clock) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, PING=PONG)) as node:
+    with ScriptedNode(answer=by_command(SET=OK, PING=PONG)) as node:
         engine = engine_of(node.url)
         for idle_seconds in (0, 3, 50, 50):
             clock(idle_seconds)
-            assert said(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [YES]
         assert [command.name for command in node.received()] == ["SET"] * 4
 
 
@@ -214,15 +214,15 @@ def test_calls_succeed_after_a_disconnect_that_the_loop_has_not_noticed(
 def test_calls_succeed_after_a_disconnect_hidden_behind_an_unread_reply(engine_of, clock) -> None:
     late = threading.Event()
     script = [expect("SET"), send(OK), expect("SET"), wait(late), send(OK), hang_up()]
-    yes = by_name(SET=OK)
+    yes = by_command(SET=OK)
     with ScriptedNode(answer=yes) as quick, ScriptedNode(script, answer=yes) as slow:
         engine = engine_of(quick.url, slow.url)
         attempt(engine, quorum=2, limit=30)
         attempt(engine, quorum=1, limit=30)
         late.set()
-        eventually(lambda: all(map(is_closed_by_peer, our_sockets(slow.port))))
+        eventually(lambda: all(map(is_closed_by_peer, sockets_to_port(slow.port))))
         clock(0.01)
-        assert said(attempt(engine, quorum=2, limit=30)) == [YES, YES]
+        assert node_votes(attempt(engine, quorum=2, limit=30)) == [YES, YES]
 
 
 def is_closed_by_peer(sock: socket.socket) -> bool:
@@ -256,12 +256,12 @@ class ConcurrentAttempts:
 
     def run(self, engine) -> None:
         calls = [InBackground(lambda: attempt(engine, token=None, limit=30)) for _ in range(3)]
-        assert [said(call.result()) for call in calls] == [[YES]] * 3
+        assert [node_votes(call.result()) for call in calls] == [[YES]] * 3
 
 
 def watchdog_sleeps(engine_kind: str) -> int | None:
     """How often the watchdog has gone to sleep. None if it has exited, or if the OS does not report this."""
-    for thread in watchdogs(engine_kind):
+    for thread in watchdog_thread_ids(engine_kind):
         with suppress(OSError):
             status = Path(f"/proc/self/task/{thread}/status").read_text()
             if found := re.search(r"\bvoluntary_ctxt_switches:\s*(\d+)", status):
@@ -279,7 +279,7 @@ def wait_for_watchdog_cycle(engine_kind: str) -> None:
 def test_spare_connections_are_closed_after_a_minute_of_idleness(engine_kind, engine_of, clock) -> None:
     WATCHDOG.before_fork()  # this exit request must not apply to a watchdog that starts later
     attempts = ConcurrentAttempts()
-    with ScriptedNode(answer=by_name(SET=attempts.answer)) as node:
+    with ScriptedNode(answer=by_command(SET=attempts.answer)) as node:
         engine = engine_of(node.url)
         attempts.run(engine)
         engine.undo(KEY, TOKEN)  # starts the watchdog
@@ -291,7 +291,7 @@ def test_spare_connections_are_closed_after_a_minute_of_idleness(engine_kind, en
         assert len(node.peers) == 3
 
         clock(61)
-        eventually(lambda: len(list(our_sockets(node.port))) == 1)
+        eventually(lambda: len(list(sockets_to_port(node.port))) == 1)
 
 
 @pytest.mark.every_case
@@ -300,12 +300,15 @@ def test_one_dropped_connection_triggers_a_check_of_the_other_connections(
     engine_of, clock, reset: bool
 ) -> None:
     attempts = ConcurrentAttempts()
-    with ScriptedNode(answer=by_name(SET=attempts.answer, PING=PONG)) as node, Middlebox(node) as middlebox:
+    with (
+        ScriptedNode(answer=by_command(SET=attempts.answer, PING=PONG)) as node,
+        Middlebox(node) as middlebox,
+    ):
         engine = engine_of(middlebox.url)
         attempts.run(engine)
         clock(5)
         assert middlebox.forget(reset) == 3
-        assert said(attempt(engine, limit=0.05)) == [FAULT]
+        assert node_votes(attempt(engine, limit=0.05)) == [FAULT]
         eventually(lambda: not engine.unavailable())
         attempts.run(engine)
 
@@ -317,11 +320,11 @@ def test_one_dropped_connection_triggers_a_check_of_the_other_connections(
 def test_every_connection_uses_tcp_keepalive_including_the_trackers(make, valkey: LocalNode) -> None:
     raw(valkey, "SET", NAME, "somebody else's")
     lock = make(valkey.url, blocking_timeout=30)
-    before = len(list(our_sockets(valkey.port)))
+    before = len(list(sockets_to_port(valkey.port)))
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: watchers(valkey), what="it listens")
+    eventually(lambda: tracking_clients(valkey), what="it listens")
     sockets = 0
-    for sock in our_sockets(valkey.port):
+    for sock in sockets_to_port(valkey.port):
         sockets += 1
         assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         options = socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT

@@ -14,24 +14,24 @@ from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, fd_count, raw
-from tests.support.event_loops import names, on_linux, packets
+from tests.support.event_loops import on_linux, packet_count, received_commands
 from tests.support.key_trackers import (
-    LIMIT,
+    LONG_TIMEOUT_NS,
+    SECOND_NS,
+    TOLERANCE,
     TOPIC,
-    E,
-    S,
-    armed,
-    arms,
-    changed,
-    heard,
-    life,
-    listening,
-    quiet,
-    watchers,
+    can_track,
+    has_no_events,
+    key_changed_event,
+    next_events,
+    scripted_tracking_node,
+    track_key,
+    tracking_clients,
+    ttl_event,
 )
-from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, attempt, by_command, causes, node_votes, send_request
 from tests.support.resp import NIL, OK, error, push
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     Argv,
     Step,
@@ -42,7 +42,7 @@ from tests.support.steps import (
     send,
     split,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 # ---- key ids and TTLs ----
 
@@ -59,51 +59,54 @@ def test_key_ids_are_stable_distinct_and_nonzero(engine_of) -> None:
 
 def test_a_ttl_query_votes_yes_only_if_the_key_is_missing(engine_of, node: LocalNode) -> None:
     engine = engine_of(node.url)
-    assert said(ask(engine, TTL)) == [YES]  # there is no such key
+    assert node_votes(send_request(engine, TTL)) == [YES]  # there is no such key
     raw(node, "SET", KEY, "x")
-    assert said(ask(engine, TTL)) == [NO]
+    assert node_votes(send_request(engine, TTL)) == [NO]
     raw(node, "PEXPIRE", KEY, 1000)
-    assert said(ask(engine, TTL)) == [NO]
+    assert node_votes(send_request(engine, TTL)) == [NO]
 
 
 @pytest.mark.parametrize("reply", [b":-3\r\n", OK, NIL, b"$2\r\n-2\r\n", b"*0\r\n"], ids=repr)
 def test_an_invalid_ttl_reply_ends_the_connection(engine_of, make_tracker, reply: bytes) -> None:
-    with listening(PTTL=reply) as node:
+    with scripted_tracking_node(PTTL=reply) as node:
         engine, tracker = make_tracker(node.url)
-        votes = ask(engine, TTL)
-        assert (said(votes), causes(votes)) == ([FAULT], ["the server's reply does not match the command"])
-        tracker.track(KEY, 1, LIMIT)
-        if heard(tracker)[0][0] == TRACKING_LOST:  # the node is backing off
+        votes = send_request(engine, TTL)
+        assert (node_votes(votes), causes(votes)) == (
+            [FAULT],
+            ["the server's reply does not match the command"],
+        )
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        if next_events(tracker)[0][0] == TRACKING_LOST:  # the node is backing off
             time.sleep(0.6)
-            tracker.track(KEY, 1, LIMIT)
-            assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+            tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+            assert next_events(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
 
 
 @pytest.mark.timing
 def test_the_ttl_of_a_key_is_reported(make_tracker, node: LocalNode) -> None:
     engine, tracker = make_tracker(node.url)
-    assert armed(tracker) == life(engine, -2)
+    assert track_key(tracker) == ttl_event(engine, -2)
     raw(node, "SET", KEY, "x")
-    assert heard(tracker) == [changed(engine)]
-    assert armed(tracker) == life(engine, -1)
+    assert next_events(tracker) == [key_changed_event(engine)]
+    assert track_key(tracker) == ttl_event(engine, -1)
     raw(node, "PEXPIRE", KEY, 5000)
-    assert heard(tracker) == [changed(engine)]
-    event_type, index, key_id, value = armed(tracker)
+    assert next_events(tracker) == [key_changed_event(engine)]
+    event_type, index, key_id, value = track_key(tracker)
     assert (event_type, index, key_id) == (TTL_REPORTED, 0, engine.key_id(KEY))
     assert value <= 5000
-    with check_of_time():
-        assert value >= 5000 - 1000 * E
+    with timing_check():
+        assert value >= 5000 - 1000 * TOLERANCE
 
 
 def test_tracker_opens_no_connection_until_a_key_is_tracked(make_tracker) -> None:
-    with listening() as node:
+    with scripted_tracking_node() as node:
         engine, tracker = make_tracker(node.url)
         before = fd_count()
-        assert quiet(tracker, 0.01)
+        assert has_no_events(tracker, 0.01)
         tracker.wake()
-        assert tracker.wait(now_ns() + S) == []
+        assert tracker.wait(now_ns() + SECOND_NS) == []
         tracker.close()
         assert fd_count() <= before + 2  # descriptors that wake the tracker
         assert node.peers == []
@@ -128,46 +131,46 @@ KEY_CHANGES = {
 def test_a_key_change_is_reported(make_tracker, node: LocalNode, change: Change) -> None:
     raw(node, "SET", KEY, TOKEN, "PX", 10_000)
     engine, tracker = make_tracker(node.url)
-    assert armed(tracker)[3] > 0
-    assert quiet(tracker)
+    assert track_key(tracker)[3] > 0
+    assert has_no_events(tracker)
     change(node)
-    event_type, index, key_id, value = heard(tracker)[0]
+    event_type, index, key_id, value = next_events(tracker)[0]
     assert (event_type, index, value) == (KEY_CHANGED, 0, 0)
     assert key_id == (0 if change is KEY_CHANGES["flushed"] else engine.key_id(KEY))
-    tracker.wait(now_ns() + S // 50)  # the key's expiry may be reported separately
+    tracker.wait(now_ns() + SECOND_NS // 50)  # the key's expiry may be reported separately
 
 
 def test_a_change_is_reported_once_until_the_key_is_tracked_again(make_tracker, node: LocalNode) -> None:
     raw(node, "SET", KEY, "x")
     engine, tracker = make_tracker(node.url)
-    armed(tracker)
+    track_key(tracker)
     for value in "abc":
         raw(node, "SET", KEY, value)
-    assert heard(tracker) == [changed(engine)]
-    assert quiet(tracker)
+    assert next_events(tracker) == [key_changed_event(engine)]
+    assert has_no_events(tracker)
     raw(node, "DEL", KEY)
-    assert quiet(tracker)
-    armed(tracker)
+    assert has_no_events(tracker)
+    track_key(tracker)
     raw(node, "SET", KEY, "x")
-    assert heard(tracker) == [changed(engine)]
+    assert next_events(tracker) == [key_changed_event(engine)]
 
 
 def test_binary_and_maximum_length_keys_can_be_tracked(make_tracker, valkey: LocalNode) -> None:
     engine, tracker = make_tracker(valkey.url)
     for key in (b"a\0b\0", b"\r\n*1\r\n$4\r\nPING\r\n", bytes(range(256)), b"%s%d", b"k" * MAX_KEY, b"1"):
-        assert armed(tracker, key) == life(engine, -2, key)
+        assert track_key(tracker, key) == ttl_event(engine, -2, key)
         raw(valkey, "SET", key, "x")
-        assert heard(tracker) == [changed(engine, key)]
+        assert next_events(tracker) == [key_changed_event(engine, key)]
 
 
 def test_a_key_that_is_too_long_is_refused(make_tracker, valkey: LocalNode) -> None:
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     for key, channel in ((b"k" * (MAX_KEY + 1), b""), (KEY, b"t" * (MAX_KEY + 1))):
         with pytest.raises(ValueError, match="at most"):
-            tracker.track(key, 1, LIMIT, channel)
-    assert set(heard(tracker)) == {(TRACKING_LOST, 0, 0, 0)}
-    assert armed(tracker)[0] == TTL_REPORTED
+            tracker.track(key, 1, LONG_TIMEOUT_NS, channel)
+    assert set(next_events(tracker)) == {(TRACKING_LOST, 0, 0, 0)}
+    assert track_key(tracker)[0] == TTL_REPORTED
 
 
 # ---- channels ----
@@ -175,42 +178,42 @@ def test_a_key_that_is_too_long_is_refused(make_tracker, valkey: LocalNode) -> N
 
 def test_published_message_is_reported_as_a_change_of_its_channel(make_tracker, node: LocalNode) -> None:
     engine, tracker = make_tracker(node.url, tracking=False)
-    assert armed(tracker, channel=TOPIC) == life(engine, -2)
-    assert watchers(node) == []
+    assert track_key(tracker, channel=TOPIC) == ttl_event(engine, -2)
+    assert tracking_clients(node) == []
     for payload in ("0", "1", "x" * 100_000):
         assert raw(node, "PUBLISH", TOPIC, payload) == 1
-        assert heard(tracker) == [changed(engine, TOPIC)]
+        assert next_events(tracker) == [key_changed_event(engine, TOPIC)]
     raw(node, "SET", KEY, "x")
-    assert quiet(tracker)
-    assert armed(tracker, channel=TOPIC)[3] == -1
-    assert armed(tracker, channel=b"second")[3] == -1
+    assert has_no_events(tracker)
+    assert track_key(tracker, channel=TOPIC)[3] == -1
+    assert track_key(tracker, channel=b"second")[3] == -1
     assert raw(node, "PUBLISH", TOPIC, "0") == 1
     assert raw(node, "PUBLISH", "second", "0") == 1
-    assert heard(tracker, 2) == [changed(engine, TOPIC), changed(engine, b"second")]
+    assert next_events(tracker, 2) == [key_changed_event(engine, TOPIC), key_changed_event(engine, b"second")]
 
 
 def test_a_channel_is_subscribed_to_once_on_each_connection(make_tracker) -> None:
-    answer = by_name(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
+    answer = by_command(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
     with ScriptedNode(answer=answer, background=handshake) as node:
         _, tracker = make_tracker(node.url, tracking=False)
         for _ in range(3):
-            armed(tracker, channel=TOPIC)
-        assert names(node) == ["HELLO", "SUBSCRIBE", "PTTL", "PTTL", "PTTL"]
+            track_key(tracker, channel=TOPIC)
+        assert received_commands(node) == ["HELLO", "SUBSCRIBE", "PTTL", "PTTL", "PTTL"]
         node.peers[0].hang_up()
-        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
-        armed(tracker, channel=TOPIC)
-        assert names(node)[5:] == ["HELLO", "SUBSCRIBE", "PTTL"]
+        assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        track_key(tracker, channel=TOPIC)
+        assert received_commands(node)[5:] == ["HELLO", "SUBSCRIBE", "PTTL"]
 
 
 @on_linux
 def test_a_subscription_and_its_ttl_query_are_sent_in_one_packet(make_tracker) -> None:
-    answer = by_name(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
+    answer = by_command(PTTL=b":7\r\n", SUBSCRIBE=lambda argv: push("subscribe", argv[1], 1))
     with ScriptedNode(answer=answer, background=handshake) as node:
         _, tracker = make_tracker(node.url, tracking=False)
-        armed(tracker)
-        before = packets(node.peers[0])
-        armed(tracker, channel=TOPIC)
-        assert packets(node.peers[0]) == before + 1
+        track_key(tracker)
+        before = packet_count(node.peers[0])
+        track_key(tracker, channel=TOPIC)
+        assert packet_count(node.peers[0]) == before + 1
 
 
 def test_forbidden_channel_is_reported_and_permitted_channels_still_work(
@@ -218,16 +221,16 @@ def test_forbidden_channel_is_reported_and_permitted_channels_still_work(
 ) -> None:
     raw(node, "ACL", "SETUSER", "amy", "on", ">hers", "~*", "resetchannels", "&mine*", "+@all")
     engine, tracker = make_tracker(node.url.replace("//", "//amy:hers@"), tracking=False)
-    armed(tracker)
+    track_key(tracker)
     for _ in range(2):
-        tracker.track(KEY, 1, LIMIT, b"theirs")
-        assert (TRACKING_LOST, 0, 0, 1) in heard(tracker)
-        until = now_ns() + S // 20
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS, b"theirs")
+        assert (TRACKING_LOST, 0, 0, 1) in next_events(tracker)
+        until = now_ns() + SECOND_NS // 20
         while now_ns() < until:
             tracker.wait(until)
-    assert armed(tracker, channel=b"mine too")[0] == TTL_REPORTED
+    assert track_key(tracker, channel=b"mine too")[0] == TTL_REPORTED
     assert raw(node, "PUBLISH", "mine too", "0") == 1
-    assert heard(tracker) == [changed(engine, b"mine too")]
+    assert next_events(tracker) == [key_changed_event(engine, b"mine too")]
 
 
 # ---- fragmented pushes, and pushes between replies ----
@@ -266,15 +269,15 @@ def test_push_gives_the_same_events_wherever_it_is_split(
 ) -> None:
     end = push("invalidate", [b"end"])
     splits = [(), *((at,) for at in range(1, len(data))), tuple(range(1, len(data)))]
-    with listening() as node:
+    with scripted_tracking_node() as node:
         engine, tracker = make_tracker(node.url)
-        armed(tracker)
+        track_key(tracker)
         (peer,) = node.peers
         for offsets in splits:
             split(data + end, *offsets, pause=0.0003).run(peer)
             events: list[Event] = []
-            while changed(engine, b"end") not in events:
-                events += heard(tracker)
+            while key_changed_event(engine, b"end") not in events:
+                events += next_events(tracker)
             if keys is None:
                 assert [event[0] for event in events[:-1]] == [KEY_CHANGED]
                 continue
@@ -295,13 +298,18 @@ def test_pushes_around_a_reply_are_all_reported_in_order(make_tracker) -> None:
 
     with ScriptedNode(answer=answer, background=handshake) as node:
         engine, tracker = make_tracker(node.url)
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker) == [(NODE_READY, 0, 0, 0)]
         for offsets in splits:
-            tracker.track(KEY, 1, LIMIT)
-            events = heard(tracker, 4)
+            tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+            events = next_events(tracker, 4)
             assert sorted(events) == sorted(
-                [changed(engine, b"one"), changed(engine, b"two"), changed(engine, b"one"), life(engine, 9)]
+                [
+                    key_changed_event(engine, b"one"),
+                    key_changed_event(engine, b"two"),
+                    key_changed_event(engine, b"one"),
+                    ttl_event(engine, 9),
+                ]
             ), f"cut at {offsets}"
             assert [event[2] for event in events if event[0] == KEY_CHANGED] == [
                 engine.key_id(key) for key in (b"one", b"two", b"one")
@@ -325,13 +333,13 @@ HOSTILE_PUSHES = {
 @pytest.mark.parametrize("data", HOSTILE_PUSHES.values(), ids=HOSTILE_PUSHES)
 def test_a_hostile_push_ends_the_connection(make_tracker, data: bytes) -> None:
     script = [expect("PTTL"), send(b":-2\r\n"), send(data, may_fail=True), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(PTTL=b":3\r\n"), background=handshake) as node:
+    with ScriptedNode(script, answer=by_command(PTTL=b":3\r\n"), background=handshake) as node:
         engine, tracker = make_tracker(node.url)
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker) == [(NODE_READY, 0, 0, 0)]
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker, 2, limit=10) == [life(engine, -2), (TRACKING_LOST, 0, 0, 0)]
-        assert eventually(lambda: arms(engine, tracker, 1))
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker) == [(NODE_READY, 0, 0, 0)]
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker, 2, limit=10) == [ttl_event(engine, -2), (TRACKING_LOST, 0, 0, 0)]
+        assert eventually(lambda: can_track(engine, tracker, 1))
 
 
 UNUSUAL_PUSHES = {
@@ -353,28 +361,28 @@ def test_unusual_push_is_reported_as_a_key_change_and_keeps_the_connection(
     """``key`` is the key that the event must name, or 0 for "any key". With None, the event may have the ID
     of a key that is too long for a lock.
     """
-    with listening() as node:
+    with scripted_tracking_node() as node:
         engine, tracker = make_tracker(node.url)
-        armed(tracker)
+        track_key(tracker)
         node.peers[0].send(data)
-        (event,) = heard(tracker)
+        (event,) = next_events(tracker)
         assert (event[:2], event[3]) == ((KEY_CHANGED, 0), 0)
         if key is not None:
             assert event[2] == (engine.key_id(key) if isinstance(key, bytes) else key)
         assert event[2] not in (engine.key_id(KEY), engine.key_id(b"k" * 100))
-        assert armed(tracker) == life(engine, -2)
+        assert track_key(tracker) == ttl_event(engine, -2)
         assert len(node.peers) == 1
 
 
 def test_deeply_nested_push_invalidates_all_keys_or_closes_the_connection(make_tracker) -> None:
     deep = b">2\r\n$10\r\ninvalidate\r\n" + b"*1\r\n" * 5_000 + b"$4\r\nname\r\n"
     script = [expect("PTTL"), send(b":-2\r\n"), send(deep), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(PTTL=b":3\r\n"), background=handshake) as node:
+    with ScriptedNode(script, answer=by_command(PTTL=b":3\r\n"), background=handshake) as node:
         engine, tracker = make_tracker(node.url)
-        tracker.track(KEY, 1, LIMIT)
-        heard(tracker)
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker, 2)[1] in ((KEY_CHANGED, 0, 0, 0), (TRACKING_LOST, 0, 0, 0))
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        next_events(tracker)
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker, 2)[1] in ((KEY_CHANGED, 0, 0, 0), (TRACKING_LOST, 0, 0, 0))
         tracker.close()
         engine.close()
 
@@ -386,27 +394,27 @@ def test_deeply_nested_push_invalidates_all_keys_or_closes_the_connection(make_t
     ids=repr,
 )  # fmt: skip
 def test_malformed_push_leaves_the_connection_usable(make_tracker, data: bytes) -> None:
-    with listening() as node:
+    with scripted_tracking_node() as node:
         engine, tracker = make_tracker(node.url)
-        armed(tracker)
+        track_key(tracker)
         node.peers[0].send(data)
-        events = tracker.wait(now_ns() + S // 50)
+        events = tracker.wait(now_ns() + SECOND_NS // 50)
         assert {event[0] for event in events} <= {KEY_CHANGED}
-        assert armed(tracker) == life(engine, -2)
+        assert track_key(tracker) == ttl_event(engine, -2)
         assert len(node.peers) == 1
 
 
 def test_pushes_on_connections_without_tracking_are_not_reported(make_tracker) -> None:
-    with listening(SET=push("invalidate", [KEY]) + OK) as node:
+    with scripted_tracking_node(SET=push("invalidate", [KEY]) + OK) as node:
         engine, tracker = make_tracker(node.url)
-        armed(tracker)
-        assert said(attempt(engine)) == [YES]
-        assert quiet(tracker)
+        track_key(tracker)
+        assert node_votes(attempt(engine)) == [YES]
+        assert has_no_events(tracker)
 
 
 def test_error_during_the_handshake_is_reported_as_tracking_lost(make_tracker) -> None:
     full = error("ERR max number of clients reached")
     with ScriptedNode(answer=lambda argv: bytewise(full)) as node:
         _, tracker = make_tracker(node.url)
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]

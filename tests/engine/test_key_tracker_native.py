@@ -19,12 +19,12 @@ from redbolt._engine.contract import NODE_READY, TRACKING_LOST
 from redbolt._engine.thread_tracker import ThreadTracker
 from redbolt._redis.quorum import YES
 from tests.support.clients import SLACK, eventually
-from tests.support.key_trackers import heard
-from tests.support.requests import KEY, InBackground, attempt, by_name, native_engine, said
+from tests.support.key_trackers import next_events
+from tests.support.requests import KEY, InBackground, attempt, by_command, native_engine, node_votes
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import expect, hang_up, ignore_rest, send, serve
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 _core: Any = importlib.import_module("redbolt._core")
 TOLERANCE = 0.15 * SLACK
@@ -53,7 +53,7 @@ def test_a_wait_on_a_wake_event_ends_at_its_deadline(seconds: float) -> None:
     assert _core.WakeEvent().wait(now_ns() + int(seconds * SECOND_NS)) is False
     took = time.monotonic() - started
     assert took >= seconds
-    with check_of_time():
+    with timing_check():
         assert took < seconds + TOLERANCE
 
 
@@ -91,7 +91,7 @@ def test_waiting_on_a_wake_event_uses_no_cpu_time() -> None:
     waiter = InBackground(lambda: (event.wait(FAR_FUTURE_NS), time.thread_time())[1])
     time.sleep(0.5)
     event.wake()
-    with check_of_time():
+    with timing_check():
         assert waiter.result() < 0.005 * SLACK
 
 
@@ -118,7 +118,7 @@ def test_a_signal_handler_runs_while_the_main_thread_waits() -> None:
     started = time.monotonic()
     with pytest.raises(Alarm), alarm(raise_alarm, 0.05):
         event.wait(FAR_FUTURE_NS)
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 0.1 + TOLERANCE
     with alarm(lambda *_: event.wake(), 0.05):
         assert event.wait(FAR_FUTURE_NS) is True
@@ -158,16 +158,16 @@ def test_a_node_unresponsive_to_a_tracker_is_probed_on_another_connection(
 ) -> None:
     """No reply is pending on other connections, so without a PING the node would stay unresponsive."""
     silent = [expect("HELLO"), send(b"%0\r\n"), expect("CLIENT"), send(OK), expect("PTTL"), ignore_rest()]
-    busy = [expect("SET"), send(OK), serve(by_name(PING=ping))]  # type: ignore[arg-type]
-    with ScriptedNode(*([busy] if has_idle_connection else []), silent, answer=by_name(PING=ping)) as node:  # type: ignore[arg-type]
+    busy = [expect("SET"), send(OK), serve(by_command(PING=ping))]  # type: ignore[arg-type]
+    with ScriptedNode(*([busy] if has_idle_connection else []), silent, answer=by_command(PING=ping)) as node:  # type: ignore[arg-type]
         engine = native_engine(node.url)
         if has_idle_connection:
-            assert said(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [YES]
         tracker = ThreadTracker(engine)
         tracker.track(KEY, 1, TIMEOUT_NS)
-        assert heard(tracker)[0][0] == NODE_READY
+        assert next_events(tracker)[0][0] == NODE_READY
         tracker.track(KEY, 1, SHORT_TIMEOUT_NS)
-        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
         eventually(lambda: not engine.unavailable())
         tracker.close()
         redbolt.close()

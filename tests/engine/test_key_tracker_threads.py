@@ -22,36 +22,36 @@ from redbolt._redis.quorum import YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw
 from tests.support.key_trackers import (
-    LIMIT,
-    E,
-    S,
-    armed,
-    arms,
-    changed,
-    heard,
-    life,
-    quiet,
-    watchers,
+    LONG_TIMEOUT_NS,
+    SECOND_NS,
+    TOLERANCE,
+    can_track,
+    has_no_events,
+    key_changed_event,
+    next_events,
+    track_key,
+    tracking_clients,
+    ttl_event,
 )
-from tests.support.requests import KEY, InBackground, attempt, said
+from tests.support.requests import KEY, InBackground, attempt, node_votes
 from tests.support.signals import Interrupted, interrupt
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 # ---- waiting and waking ----
 
 
 def test_wait_with_an_expired_deadline_returns_the_available_events(make_tracker, valkey: LocalNode) -> None:
     engine, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     raw(valkey, "SET", KEY, "x")
     raw(valkey, "PING")  # the server sends the notification before it reads another request
-    assert tracker.wait(0) == [changed(engine)]
+    assert tracker.wait(0) == [key_changed_event(engine)]
 
 
 @pytest.mark.timing
 def test_unbounded_wait_uses_almost_no_cpu_time(make_tracker, valkey: LocalNode) -> None:
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     spent: list[float] = []
 
     def work() -> list[Event]:
@@ -64,7 +64,7 @@ def test_unbounded_wait_uses_almost_no_cpu_time(make_tracker, valkey: LocalNode)
     time.sleep(0.5)
     tracker.wake()
     assert waiting.result() == []
-    with check_of_time():
+    with timing_check():
         assert spent[0] < 0.01 * SLACK
 
 
@@ -75,19 +75,19 @@ def test_a_wake_before_a_wait_ends_only_the_next_wait(make_tracker, valkey: Loca
         tracker.wake()
         tracker.wake()
         started = time.monotonic()
-        assert tracker.wait(now_ns() + 5 * S) == []
-        with check_of_time():
-            assert time.monotonic() - started < E
-        until = now_ns() + S // 20
+        assert tracker.wait(now_ns() + 5 * SECOND_NS) == []
+        with timing_check():
+            assert time.monotonic() - started < TOLERANCE
+        until = now_ns() + SECOND_NS // 20
         assert tracker.wait(until) == []
         assert now_ns() >= until
-        armed(tracker)
+        track_key(tracker)
 
 
 def test_tracker_loses_no_wake_up_from_another_thread(make_tracker, valkey: LocalNode) -> None:
     """A thread wakes the tracker 1000 times, each time as soon as the previous wake-up was noticed."""
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     noticed = threading.Semaphore(0)
     late: list[int] = []
 
@@ -100,7 +100,7 @@ def test_tracker_loses_no_wake_up_from_another_thread(make_tracker, valkey: Loca
     waker = InBackground(work)
     started = time.monotonic()
     for _ in range(1000):
-        assert tracker.wait(now_ns() + 60 * S) == []
+        assert tracker.wait(now_ns() + 60 * SECOND_NS) == []
         noticed.release()
     waker.result(60)
     assert late == []
@@ -109,7 +109,7 @@ def test_tracker_loses_no_wake_up_from_another_thread(make_tracker, valkey: Loca
 
 def test_closing_a_tracker_ends_its_wait_in_another_thread(make_tracker, valkey: LocalNode) -> None:
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
 
     def read() -> None:
         with pytest.raises(RuntimeError, match="closed"):
@@ -117,10 +117,10 @@ def test_closing_a_tracker_ends_its_wait_in_another_thread(make_tracker, valkey:
                 assert tracker.wait(1 << 62) == []
 
     reader = InBackground(read)
-    assert len(watchers(valkey)) == 1
+    assert len(tracking_clients(valkey)) == 1
     tracker.close()
     reader.result()
-    eventually(lambda: watchers(valkey) == [])
+    eventually(lambda: tracking_clients(valkey) == [])
 
 
 def test_core_delivers_a_message_without_extra_python_calls(
@@ -128,10 +128,10 @@ def test_core_delivers_a_message_without_extra_python_calls(
 ) -> None:
     engine, tracker = make_tracker(valkey.url)
     channel = NOTIFICATION_CHANNEL_PREFIX + b"mine"
-    armed(tracker, channel=channel)
+    track_key(tracker, channel=channel)
     raw(valkey, "PUBLISH", channel, "hello")
     called: list[str] = []
-    until = now_ns() + 5 * S
+    until = now_ns() + 5 * SECOND_NS
     sys.setprofile(lambda frame, what, _: called.append(frame.f_code.co_name) if what == "call" else None)
     try:
         events = tracker.wait(until)
@@ -165,15 +165,15 @@ def run_in_child(body: Callable[[], object]) -> None:
 def test_a_forked_child_cannot_use_the_trackers_of_its_parent(make_tracker, valkey: LocalNode) -> None:
     before = fd_count()
     engine, tracker = make_tracker(valkey.url)
-    armed(tracker)
-    assert quiet(tracker, 0.01)
+    track_key(tracker)
+    assert has_no_events(tracker, 0.01)
     tracker.wake()
 
     def child() -> None:
         assert fd_count() <= before
         for call in (
-            lambda: tracker.wait(now_ns() + S),
-            lambda: tracker.track(KEY, 1, LIMIT),
+            lambda: tracker.wait(now_ns() + SECOND_NS),
+            lambda: tracker.track(KEY, 1, LONG_TIMEOUT_NS),
         ):
             with pytest.raises(RuntimeError):
                 call()
@@ -181,27 +181,28 @@ def test_a_forked_child_cannot_use_the_trackers_of_its_parent(make_tracker, valk
         tracker.close()
         tracker.close()
         own = ThreadTracker(engine)
-        assert armed(own) == life(engine, -2)
+        assert track_key(own) == ttl_event(engine, -2)
         own.close()
-        assert said(attempt(engine, b"child", b"child")) == [YES]
+        assert node_votes(attempt(engine, b"child", b"child")) == [YES]
 
     run_in_child(child)
-    assert tracker.wait(now_ns() + S) == []  # the tracker was woken before the fork
+    assert tracker.wait(now_ns() + SECOND_NS) == []  # the tracker was woken before the fork
     assert raw(valkey, "EXISTS", KEY) == 0
     raw(valkey, "SET", KEY, "x")
-    assert heard(tracker) == [changed(engine)]  # the child has neither read nor closed the connection
+    # The child has neither read nor closed the connection.
+    assert next_events(tracker) == [key_changed_event(engine)]
     assert engine.unavailable() == 0
 
 
 def test_fork_in_a_signal_handler_aborts_the_wait_only_in_the_child(make_tracker, valkey: LocalNode) -> None:
     engine, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     pids: list[int] = []
     before = signal.signal(signal.SIGALRM, lambda *_: pids.append(os.fork()))
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.03)
         try:
-            events = tracker.wait(now_ns() + S // 5)
+            events = tracker.wait(now_ns() + SECOND_NS // 5)
         except RuntimeError:  # the child
             os._exit(0 if pids == [0] else 1)
         finally:
@@ -212,7 +213,7 @@ def test_fork_in_a_signal_handler_aborts_the_wait_only_in_the_child(make_tracker
     assert os.waitstatus_to_exitcode(os.waitpid(pids[0], 0)[1]) == 0
     assert events == []
     raw(valkey, "SET", KEY, "x")
-    assert heard(tracker) == [changed(engine)]
+    assert next_events(tracker) == [key_changed_event(engine)]
 
 
 def test_descriptors_that_the_program_has_reused_are_left_alone(engine_of, valkey: LocalNode, clock) -> None:
@@ -222,13 +223,13 @@ def test_descriptors_that_the_program_has_reused_are_left_alone(engine_of, valke
         other.sendall(b"data")
         before = open_descriptors()
         tracker = ThreadTracker(engine)
-        armed(tracker)
+        track_key(tracker)
         reused = open_descriptors() - before
         for fd in reused:
             os.dup2(mine.fileno(), fd)
         clock(0.01)
-        assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
-        eventually(lambda: arms(engine, tracker, 1))
+        assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+        eventually(lambda: can_track(engine, tracker, 1))
         tracker.close()
         assert mine.recv(10, socket.MSG_DONTWAIT) == b"data"
         assert all(os.path.sameopenfile(fd, mine.fileno()) for fd in reused)
@@ -244,13 +245,13 @@ def test_tracker_reconnects_after_the_program_closes_its_descriptor(
         tracker = ThreadTracker(engine)
         tracker.wait(0)
         before = open_descriptors()
-        armed(tracker)
+        track_key(tracker)
         for fd in open_descriptors() - before:
             os.close(fd)
         clock(0.01)
-        tracker.track(KEY, 1, LIMIT)
-        assert heard(tracker, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
-        assert armed(tracker) == life(engine, -2)
+        tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+        assert next_events(tracker, 2) == [(TRACKING_LOST, 0, 0, 0), (NODE_READY, 0, 0, 0)]
+        assert track_key(tracker) == ttl_event(engine, -2)
 
     run_in_child(child)
 
@@ -277,27 +278,27 @@ def test_interrupted_tracker_reports_tracking_lost_and_can_still_be_woken(
     make_tracker, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     with alarm() as interrupt_after, pytest.raises(Interrupted):
         interrupt_after(0.1 * SLACK)
         tracker.wait(1 << 62)
-    assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
-    monkeypatch.setattr(thread_tracker, "_SIGNAL_CHECK_NS", 600 * S)
+    assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+    monkeypatch.setattr(thread_tracker, "_SIGNAL_CHECK_NS", 600 * SECOND_NS)
     waiting = InBackground(lambda: tracker.wait(1 << 62))
     eventually(lambda: tracker._busy)
     tracker.wake()
     assert waiting.result() == []
-    assert armed(tracker) == life(engine, -2)
+    assert track_key(tracker) == ttl_event(engine, -2)
 
 
 def test_signal_handler_that_returns_does_not_end_a_wait(make_tracker, valkey: LocalNode) -> None:
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     calls: list[int] = []
     before = signal.signal(signal.SIGALRM, lambda *_: calls.append(1))
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.01, 0.01)
-        until = now_ns() + S // 5
+        until = now_ns() + SECOND_NS // 5
         assert tracker.wait(until) == []
         assert now_ns() >= until
     finally:
@@ -309,13 +310,13 @@ def test_signal_handler_that_returns_does_not_end_a_wait(make_tracker, valkey: L
 @pytest.mark.timing
 def test_signal_handler_that_calls_wake_ends_a_wait(make_tracker, valkey: LocalNode) -> None:
     _, tracker = make_tracker(valkey.url)
-    armed(tracker)
+    track_key(tracker)
     before = signal.signal(signal.SIGALRM, lambda *_: tracker.wake())
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.03)
         started = time.monotonic()
-        assert tracker.wait(now_ns() + 5 * S) == []
-        with check_of_time():
+        assert tracker.wait(now_ns() + 5 * SECOND_NS) == []
+        with timing_check():
             assert time.monotonic() - started < 0.03 + 0.1 * SLACK
     finally:
         signal.signal(signal.SIGALRM, before)
@@ -339,17 +340,17 @@ def test_interrupts_at_arbitrary_moments_leak_no_keys_or_descriptors(
             try:
                 interrupt_after(1e-5 + (number % 50) * 2e-5 * count)
                 for iteration in range(1000):
-                    tracker.track(b"another", all_nodes, LIMIT)
+                    tracker.track(b"another", all_nodes, LONG_TIMEOUT_NS)
                     votes = engine.votes()
-                    engine.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LIMIT))
-                    tracker.wait(now_ns() + S // 1000 * (iteration % 3))
+                    engine.attempt(votes, key, None, Settings(10_000, count // 2 + 1, 0, LONG_TIMEOUT_NS))
+                    tracker.wait(now_ns() + SECOND_NS // 1000 * (iteration % 3))
                     engine.undo(key, votes.token)
             except Interrupted:
                 interrupts += 1
             engine.undo(key, votes.token)  # the attempt may have been granted before the interrupt
             eventually(lambda key=key: all(one.ask("EXISTS", key) == b":0\r\n" for one in clients), 1)  # type: ignore[misc]
     assert interrupts == 150
-    assert eventually(lambda: arms(engine, tracker, 1))
+    assert eventually(lambda: can_track(engine, tracker, 1))
     tracker.close()
     engine.close()
     eventually(lambda: fd_count() <= before)

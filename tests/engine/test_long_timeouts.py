@@ -7,10 +7,10 @@ from redbolt._base.clock import NEVER
 from redbolt._pure.pool import Pool
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import RELEASE
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.middlebox import Middlebox
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, send_request
 
 TIMEOUT = 20  # seconds; longer than `eventually` waits
 
@@ -20,11 +20,11 @@ class LossyLink(Middlebox):
 
     drops_next = False
 
-    def _pass_on(self, end):
+    def _forward(self, end):
         if self.drops_next and end.getsockname()[1] == self.port:
             self._forgotten[end] = False
             self.drops_next = False
-        super()._pass_on(end)
+        super()._forward(end)
 
 
 @pytest.fixture
@@ -57,17 +57,17 @@ def test_a_timed_out_release_is_retried_if_the_watchdog_runs_before_the_caller_r
 
     def put_back_late(pool, *arguments):
         monkeypatch.setattr(Pool, "check_in", check_in)
-        ask(engine, RELEASE, b"another token")  # its reply ends the watchdog's checks of the node
+        send_request(engine, RELEASE, b"another token")  # its reply ends the watchdog's checks of the node
         eventually(lambda: pool.maintenance.due_ns == NEVER and WATCHDOG.wake_ns, what="the watchdog sleeps")
         check_in(pool, *arguments)
 
     monkeypatch.setattr(Pool, "check_in", put_back_late)
-    time_out(lambda: ask(engine, RELEASE, TOKEN, limit=TIMEOUT / SLACK))
+    time_out(lambda: send_request(engine, RELEASE, TOKEN, limit=TIMEOUT / SLACK))
 
     eventually(lambda: not raw(valkey, "EXISTS", KEY), what="the lock is free")
 
 
-@each_way
+@each_api
 def test_an_idle_process_reconnects_after_a_long_timeout(actors, link, time_out):
     lock = actors.lock_on(link.url, timeout=600, node_timeout=TIMEOUT)
     assert not lock.locked()
@@ -78,7 +78,7 @@ def test_an_idle_process_reconnects_after_a_long_timeout(actors, link, time_out)
     eventually(lambda: len(link.accepted) > 1, what="the watchdog reconnects")
 
 
-@each_way
+@each_api
 def test_a_lock_is_free_within_3_seconds_after_its_release_times_out(actors, link, valkey, time_out, clock):
     lock = actors.lock_on(link.url, timeout=600, node_timeout=TIMEOUT, thread_local=False)
     assert lock.acquire()

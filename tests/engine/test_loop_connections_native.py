@@ -16,10 +16,17 @@ from redbolt._redis.commands import EXISTS, RELEASE
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNode
 from tests.support.clients import raw
-from tests.support.event_loops import Asker, gone, names, on_loop, soon, turns
-from tests.support.requests import KEY, TOKEN, by_name, native_engine, warmed_up
+from tests.support.event_loops import (
+    LoopClient,
+    eventually_async,
+    on_loop,
+    received_commands,
+    run_loop_iterations,
+    wait_until_keys_gone,
+)
+from tests.support.requests import KEY, TOKEN, by_command, native_engine, warmed_up
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import expect, send, serve, unknown_command, wait
 
 LONG_TIMEOUT = 20.0  # seconds: a timeout that never expires
@@ -37,8 +44,8 @@ def resident_kib() -> int:
 async def test_memory_does_not_grow_over_many_requests(valkey: LocalNode) -> None:
     """The requests include attempts that are refused, cancelled before or after their result, or dropped."""
     asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
-    client = Asker(native_engine(valkey.url))
-    tracker = Asker(native_engine(valkey.url), True)
+    client = LoopClient(native_engine(valkey.url))
+    tracker = LoopClient(native_engine(valkey.url), True)
 
     async def use(times: int) -> None:
         for number in range(times):
@@ -52,10 +59,14 @@ async def test_memory_does_not_grow_over_many_requests(valkey: LocalNode) -> Non
                     await request
                 client.cancel(request)
             client.attempt(b"c", token=b"c", limit=LONG_TIMEOUT)
-            client.line.undo(b"c", b"c")
+            client.connections.undo(b"c", b"c")
             tracker.track(limit=LONG_TIMEOUT)
-            tracker.host.events.clear()
-            for list_ in (client.host.looks, tracker.host.looks, client.host.listens):
+            tracker.adapter.events.clear()
+            for list_ in (
+                client.adapter.timer_deadlines,
+                tracker.adapter.timer_deadlines,
+                client.adapter.listen_calls,
+            ):
                 list_.clear()
 
     await use(500)
@@ -64,13 +75,13 @@ async def test_memory_does_not_grow_over_many_requests(valkey: LocalNode) -> Non
     await use(2000)
     gc.collect()
     assert resident_kib() - before < 1024
-    await gone([valkey])
+    await wait_until_keys_gone([valkey])
 
 
 @on_loop
 async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: LocalNode) -> None:
     """The connections keep a reference to the future only while its request is running."""
-    client = Asker(native_engine(valkey.url))
+    client = LoopClient(native_engine(valkey.url))
     await client.ask(EXISTS)
     request = client.attempt(limit=LONG_TIMEOUT)
     finished = threading.Event()
@@ -78,8 +89,8 @@ async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: Loca
     future = weakref.ref(request.future)
     del request
     gc.collect()
-    await soon(finished.is_set)
-    await turns()
+    await eventually_async(finished.is_set)
+    await run_loop_iterations()
     gc.collect()
     assert future() is None
     assert raw(valkey, "GET", KEY) == TOKEN
@@ -95,16 +106,16 @@ async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt(
         send(unknown_command((b"DELIFEQ",)), NIL), expect("DELEX"), send(unknown_command((b"DELEX",))),
         expect("EVALSHA"), send(error("NOSCRIPT none")), expect("EVAL"), send(b":1\r\n"),
     ]  # fmt: skip
-    with ScriptedNode([serve(by_name())], script) as node:
-        client = Asker(warmed_up(native_engine(node.url), RELEASE))
+    with ScriptedNode([serve(by_command())], script) as node:
+        client = LoopClient(warmed_up(native_engine(node.url), RELEASE))
         assert (await client.attempt(limit=LONG_TIMEOUT)).verdict == GRANTED
         release = client.ask(RELEASE, TOKEN, limit=LONG_TIMEOUT)
         other = client.attempt(token=b"other", limit=LONG_TIMEOUT)
-        await soon(lambda: len(node.received()) == 3)
+        await eventually_async(lambda: len(node.received()) == 3)
         proceed.set()
         assert (await other).verdict == REFUSED
         assert (await release).deleted == 1
-        assert names(node) == ["SET", "DELIFEQ", "SET", "DELEX", "EVALSHA", "EVAL"]
+        assert received_commands(node) == ["SET", "DELIFEQ", "SET", "DELEX", "EVALSHA", "EVAL"]
         client.close()
         client.engine.close()
 
@@ -115,10 +126,10 @@ async def test_undo_of_a_cancelled_granted_attempt_counts_as_pending() -> None:
     proceed = threading.Event()
     script = [
         expect("SET"), send(OK), *[step for _ in range(70) for step in (expect("SET"), send(NIL))],
-        expect("EVAL"), wait(proceed), send(b":1\r\n"), serve(by_name(SET=OK)),
+        expect("EVAL"), wait(proceed), send(b":1\r\n"), serve(by_command(SET=OK)),
     ]  # fmt: skip
     with ScriptedNode(script) as node:
-        client = Asker(native_engine(node.url))
+        client = LoopClient(native_engine(node.url))
         request = client.attempt(limit=LONG_TIMEOUT)
         assert (await request).verdict == GRANTED
         for number in range(70):
@@ -128,22 +139,22 @@ async def test_undo_of_a_cancelled_granted_attempt_counts_as_pending() -> None:
         assert request.votes.verdict == UNDECIDED
         assert client.engine.pending(TOKEN)
         proceed.set()
-        await soon(lambda: not client.engine.pending(TOKEN))
+        await eventually_async(lambda: not client.engine.pending(TOKEN))
         client.close()
         client.engine.close()
 
 
 async def _abandon_connections(engine: Engine, references: list[object]) -> None:
-    client = Asker(engine)
+    client = LoopClient(engine)
     client.leave()
     await client.ask(EXISTS)
     client.attempt(limit=LONG_TIMEOUT)
-    references.append(weakref.ref(client.line))
+    references.append(weakref.ref(client.connections))
     loop = asyncio.get_running_loop()
-    for fd, _ in client.host.heard.values():
+    for fd, _ in client.adapter.watched.values():
         loop.remove_reader(fd)
         loop.remove_writer(fd)
-    client.host.end()
+    client.adapter.end()
 
 
 @on_loop
@@ -155,8 +166,8 @@ async def test_unreferenced_loop_connections_are_closed_and_their_attempt_is_und
     references: list[object] = []
     await _abandon_connections(engine, references)
     gc.collect()
-    await turns()
+    await run_loop_iterations()
     gc.collect()
     assert references[0]() is None  # type: ignore[operator]
-    await gone([valkey])
-    await soon(lambda: not engine.pending(TOKEN))
+    await wait_until_keys_gone([valkey])
+    await eventually_async(lambda: not engine.pending(TOKEN))

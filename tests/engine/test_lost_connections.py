@@ -14,23 +14,29 @@ from redbolt._base.clock import now_ns
 from redbolt._redis.commands import EXISTS, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt._waiting.server_queue import Ticket
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import SLACK, eventually, raw, urls_of
-from tests.support.event_loops import Asker, names, on_loop, soon, turns
+from tests.support.deployments import stable_count
+from tests.support.event_loops import (
+    LoopClient,
+    eventually_async,
+    on_loop,
+    received_commands,
+    run_loop_iterations,
+)
 from tests.support.middlebox import Middlebox
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
-from tests.support.scripted import ScriptedNode
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes, send_request
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import serve
-from tests.support.waiting import settled
 
 
 class Firewall(Middlebox):
     """A middlebox that does not even forward the close of a dropped connection."""
 
-    def _pass_on(self, end):
+    def _forward(self, end):
         if end not in self._forgotten:
-            super()._pass_on(end)
+            super()._forward(end)
         else:
             self._selector.unregister(end)
 
@@ -45,7 +51,7 @@ def await_release(valkey):
     eventually(lambda: not raw(valkey, "EXISTS", "name"), what="the lock is free")
 
 
-@each_way
+@each_api
 def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middlebox, valkey, clock):
     lock = actors.lock_on(middlebox.url, timeout=60, node_timeout=10, confirm_release=False)
     with lock:
@@ -54,7 +60,7 @@ def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middle
     await_release(valkey)
 
 
-@each_way
+@each_api
 def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connection(
     actors, middlebox, valkey
 ):
@@ -67,7 +73,7 @@ def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connect
     await_release(valkey)
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("lost", ["release", "extend and release", "acquire"])
@@ -88,7 +94,7 @@ def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
         with suppress(redbolt.NodesUnavailable, redbolt.ReleaseUnconfirmed):
             call()
     await_release(valkey)
-    settled(lambda: raw(valkey, "INFO", "commandstats")["cmdstat_eval"]["calls"])
+    stable_count(lambda: raw(valkey, "INFO", "commandstats")["cmdstat_eval"]["calls"])
 
     raw(valkey, "SET", "name", "job-17")
     clock(31)
@@ -139,10 +145,10 @@ def test_a_delete_does_not_wait_behind_another_delete(engine_of, valkey):
         engine = engine_of(proxy.url)
         attempt(engine)
         proxy.drop_reply()
-        unanswered = InBackground(lambda: ask(engine, RELEASE, TOKEN, limit=30))
+        unanswered = InBackground(lambda: send_request(engine, RELEASE, TOKEN, limit=30))
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
 
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         proxy.reset_connections()
         unanswered.result()
 
@@ -150,25 +156,25 @@ def test_a_delete_does_not_wait_behind_another_delete(engine_of, valkey):
 @on_loop
 async def test_release_is_not_retried_on_a_second_dropped_connection(engine_of):
     """A connection that worked after the timeout may have been dropped since, so it gets a PING first."""
-    with ScriptedNode([serve(by_name(EVAL=None))], answer=by_name(PING=b"+PONG\r\n")) as node:
+    with ScriptedNode([serve(by_command(EVAL=None))], answer=by_command(PING=b"+PONG\r\n")) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         await client.ask(EXISTS)
-        assert said(await client.ask(RELEASE, TOKEN, limit=0.5 / SLACK)) == [FAULT]
-        await turns()
-        eventually(lambda: said(ask(engine, EXISTS)) == [NO])
+        assert node_votes(await client.ask(RELEASE, TOKEN, limit=0.5 / SLACK)) == [FAULT]
+        await run_loop_iterations()
+        eventually(lambda: node_votes(send_request(engine, EXISTS)) == [NO])
 
         def retries():
             return [
                 command for command in node.received() if TOKEN in command.argv and command.connection > 0
             ]
 
-        retry, *_ = await soon(retries)
-        commands = names(node, retry.connection)
+        retry, *_ = await eventually_async(retries)
+        commands = received_commands(node, retry.connection)
         assert commands[: commands.index(retry.name)][-1:] in ([], ["PING"])
 
 
-@each_way
+@each_api
 def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys, monkeypatch):
     """A recently contended lock is free, but one server has not answered the token's last release."""
     joins = []
@@ -196,7 +202,7 @@ def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys
     assert all(later - at >= (at - joins[2]) // 8 for at, later in pairwise(joins[2:20]))
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middlebox):
     """The node timeout is so long that no call could succeed in time if it used the lost connection."""
@@ -213,7 +219,7 @@ def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middleb
     eventually(is_answered, timeout=2)
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 def test_fair_lock_waiter_still_acquires_after_a_lost_attempt(actors, middlebox, valkey):
     holder = redbolt.FairLock(valkey.url, "name")

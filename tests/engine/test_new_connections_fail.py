@@ -10,11 +10,11 @@ import redbolt
 from redbolt._engine.contract import NO_FREE_CONNECTION_ERROR
 from redbolt._redis.commands import EXISTS
 from redbolt._redis.quorum import NO
-from tests.support.actors import Actors, each_way
+from tests.support.actors import Actors, each_api
 from tests.support.client_limit import client_limit
 from tests.support.clients import eventually
 from tests.support.middlebox import Middlebox
-from tests.support.requests import InBackground, ask, attempt, causes, said
+from tests.support.requests import InBackground, attempt, causes, node_votes, send_request
 
 REFUSAL_MESSAGE = "ERR max concurrent connections exceeded"
 FAILURE_MODES = ["other words", "hang-up", "silence", "closed port", "new password"]
@@ -66,7 +66,7 @@ def refusing_proxy(valkey, admin):
         client.close()
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("has_password", [False, True])
 @pytest.mark.parametrize("mode", FAILURE_MODES)
 def test_a_lease_is_renewed_and_released_however_new_connections_fail(
@@ -95,7 +95,7 @@ def test_a_lease_is_renewed_and_released_however_new_connections_fail(
 def busy_engine(engine_of, refusing_proxy, admin):
     """An engine whose only connection waits for a reply."""
     engine = engine_of(refusing_proxy.url)
-    ask(engine, EXISTS)
+    send_request(engine, EXISTS)
     admin.client_pause(30_000, all=False)
     held = InBackground(lambda: attempt(engine, key=b"other", limit=30))
     eventually(lambda: admin.info("clients")["blocked_clients"])
@@ -107,7 +107,10 @@ def busy_engine(engine_of, refusing_proxy, admin):
 def test_timeout_while_waiting_for_a_connection_quotes_the_servers_refusal(busy_engine, refusing_proxy):
     refusing_proxy.fail("other words")
     eventually(
-        lambda: causes(ask(busy_engine, EXISTS, limit=0.2)) == [NO_FREE_CONNECTION_ERROR + REFUSAL_MESSAGE]
+        lambda: (
+            causes(send_request(busy_engine, EXISTS, limit=0.2))
+            == [NO_FREE_CONNECTION_ERROR + REFUSAL_MESSAGE]
+        )
     )
 
 
@@ -116,21 +119,23 @@ def test_new_connections_are_opened_once_the_server_accepts_them_again(
     busy_engine, refusing_proxy, clock, mode
 ):
     refusing_proxy.fail(mode)
-    eventually(lambda: causes(ask(busy_engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR))
+    eventually(
+        lambda: causes(send_request(busy_engine, EXISTS, limit=0.2))[0].startswith(NO_FREE_CONNECTION_ERROR)
+    )
 
     refusing_proxy.mode = None
-    eventually(lambda: said(ask(busy_engine, EXISTS, limit=0.5)) == [NO])
+    eventually(lambda: node_votes(send_request(busy_engine, EXISTS, limit=0.5)) == [NO])
 
 
 @pytest.mark.parametrize("mode", ["other words", "hang-up"])
 def test_one_failed_connect_is_retried_after_a_short_backoff(busy_engine, refusing_proxy, clock, mode):
     refusing_proxy.fail(mode)
-    ask(busy_engine, EXISTS, limit=2)
+    send_request(busy_engine, EXISTS, limit=2)
     assert len(refusing_proxy.failed_clients) == 1
 
     refusing_proxy.mode = None
     clock(0.1)
-    assert said(ask(busy_engine, EXISTS, limit=2)) == [NO]
+    assert node_votes(send_request(busy_engine, EXISTS, limit=2)) == [NO]
 
 
 @pytest.mark.slow
@@ -162,7 +167,7 @@ def test_error_quotes_the_servers_refusal_if_there_is_no_connection(engine_kind,
 
 def test_process_closes_its_spare_connections_after_hitting_maxclients(engine_of, valkey, admin):
     engine = engine_of(valkey.url)
-    ask(engine, EXISTS)
+    send_request(engine, EXISTS)
     before = admin.info("clients")["connected_clients"]
     with client_limit(valkey.url, 5) as limiter:
         refusals = limiter.info("stats")["rejected_connections"]

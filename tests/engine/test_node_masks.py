@@ -9,18 +9,18 @@ import pytest
 
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import eventually
-from tests.support.key_trackers import SHORT, listening, take
-from tests.support.requests import TOKEN, InBackground, attempt, causes, said
+from tests.support.key_trackers import SHORT_TIMEOUT_NS, attempt_on_nodes, scripted_tracking_node
+from tests.support.requests import TOKEN, InBackground, attempt, causes, node_votes
 from tests.support.resp import NIL, OK, error
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def test_only_nodes_in_the_mask_are_contacted(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(listening()) for _ in range(5)]
+        nodes = [stack.enter_context(scripted_tracking_node()) for _ in range(5)]
         engine = engine_of(*[node.url for node in nodes])
-        votes = take(engine, nodes=0b01010, quorum=2)
-        assert said(votes) == [OPEN, YES, OPEN, YES, OPEN]
+        votes = attempt_on_nodes(engine, nodes=0b01010, quorum=2)
+        assert node_votes(votes) == [OPEN, YES, OPEN, YES, OPEN]
         assert causes(votes) == [""] * 5
         assert (votes.verdict, votes.yes, votes.no) == (GRANTED, 2, 0)
         assert votes.maybe_written == 0b01010
@@ -32,7 +32,7 @@ def test_only_nodes_in_the_mask_are_contacted(engine_of) -> None:
 def test_verdict_counts_only_the_nodes_in_the_mask(engine_of) -> None:
     with ExitStack() as stack:
         replies = [OK, NIL, error("OOM no room"), OK]
-        nodes = [stack.enter_context(listening(SET=reply)) for reply in replies]
+        nodes = [stack.enter_context(scripted_tracking_node(SET=reply)) for reply in replies]
         engine = engine_of(*[node.url for node in nodes])
         for mask, quorum, verdict, expected_votes in (
             (0b0001, 1, GRANTED, [YES, OPEN, OPEN, OPEN]),
@@ -41,24 +41,24 @@ def test_verdict_counts_only_the_nodes_in_the_mask(engine_of) -> None:
             (0b1011, 2, GRANTED, None),
             (0b0110, 2, REFUSED, None),  # one node refuses, but the quorum needs both
         ):
-            votes = take(engine, nodes=mask, quorum=quorum)
+            votes = attempt_on_nodes(engine, nodes=mask, quorum=quorum)
             assert votes.verdict == verdict, bin(mask)
-            assert expected_votes is None or said(votes) == expected_votes
-            assert [vote == OPEN for vote in said(votes)][1] or mask & 2
+            assert expected_votes is None or node_votes(votes) == expected_votes
+            assert [vote == OPEN for vote in node_votes(votes)][1] or mask & 2
 
 
 @pytest.mark.timing
 def test_only_nodes_in_the_mask_get_an_undo_or_time_out(engine_of) -> None:
     with ExitStack() as stack:
-        good = stack.enter_context(listening(EVAL=b":1\r\n"))
-        silent = [stack.enter_context(listening(SET=None, EVAL=None)) for _ in range(2)]
+        good = stack.enter_context(scripted_tracking_node(EVAL=b":1\r\n"))
+        silent = [stack.enter_context(scripted_tracking_node(SET=None, EVAL=None)) for _ in range(2)]
         engine = engine_of(good.url, *[node.url for node in silent])
         attempt(engine, b"first", b"first", quorum=1)
-        votes = take(engine, nodes=0b011, quorum=2, node_timeout_ns=SHORT)
-        with check_of_time():
-            assert said(votes) == [YES, FAULT, OPEN]
+        votes = attempt_on_nodes(engine, nodes=0b011, quorum=2, node_timeout_ns=SHORT_TIMEOUT_NS)
+        with timing_check():
+            assert node_votes(votes) == [YES, FAULT, OPEN]
         assert votes.verdict == UNDECIDED
-        with check_of_time():
+        with timing_check():
             assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
         eventually(lambda: [command for command in good.received("EVAL") if TOKEN in command.argv])
         eventually(lambda: [command for command in silent[0].received("EVAL") if TOKEN in command.argv])
@@ -67,12 +67,12 @@ def test_only_nodes_in_the_mask_get_an_undo_or_time_out(engine_of) -> None:
 
 def test_masked_out_node_gets_no_attempt_even_with_an_earlier_write_pending(engine_of) -> None:
     with ExitStack() as stack:
-        good = stack.enter_context(listening(EVAL=b":1\r\n"))
-        silent = stack.enter_context(listening(SET=None))
+        good = stack.enter_context(scripted_tracking_node(EVAL=b":1\r\n"))
+        silent = stack.enter_context(scripted_tracking_node(SET=None))
         engine = engine_of(good.url, silent.url)
         first = InBackground(lambda: attempt(engine, quorum=2, limit=0.5))
         eventually(lambda: silent.received("SET"))
-        take(engine, nodes=0b01, quorum=1)
-        assert said(first.result()) == [YES, FAULT]
+        attempt_on_nodes(engine, nodes=0b01, quorum=1)
+        assert node_votes(first.result()) == [YES, FAULT]
         time.sleep(0.05)
         assert len(silent.received("SET")) == 1

@@ -18,18 +18,27 @@ from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_connections.helpers import is_delete
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+)
 from tests.support.resp import NIL, OK, PONG, error
-from tests.support.scripted import Peer, Received, ScriptedNode
+from tests.support.scripted_node import Peer, Received, ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, serve, tell, wait
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 QUEUED_MESSAGE = "queued behind"
 TOLERANCE = 0.15 * SLACK
 
 
 def try_acquire(engine: Engine, key: bytes) -> bool:
-    return said(attempt(engine, key)) == [YES]
+    return node_votes(attempt(engine, key)) == [YES]
 
 
 def deletes(node: ScriptedNode, token: bytes = TOKEN) -> list[Received]:
@@ -44,22 +53,22 @@ def deletes(node: ScriptedNode, token: bytes = TOKEN) -> list[Received]:
 def test_write_is_queued_behind_another_threads_unanswered_write_of_the_token(engine_of, command) -> None:
     """The second writer does not wait, because the first thread reads the reply."""
     arrived, proceed = threading.Event(), threading.Event()
-    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_name(EVAL=b":1\r\n"))]
-    with ScriptedNode(first, answer=by_name(SET=OK)) as node:
+    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_command(EVAL=b":1\r\n"))]
+    with ScriptedNode(first, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         holder = InBackground(lambda: attempt(engine))
         assert arrived.wait(5)
         args = (TOKEN,) if command is RELEASE else (TOKEN, b"5000")
         started = time.monotonic()
-        votes = ask(engine, command, *args)
-        with check_of_time():
+        votes = send_request(engine, command, *args)
+        with timing_check():
             assert time.monotonic() - started < TOLERANCE
-        assert said(votes) == [FAULT]
+        assert node_votes(votes) == [FAULT]
         assert causes(votes)[0].startswith(QUEUED_MESSAGE)
-        assert said(attempt(engine, token=b"another")) == [YES]  # another token does not wait
+        assert node_votes(attempt(engine, token=b"another")) == [YES]  # another token does not wait
         assert engine.pending(TOKEN)
         proceed.set()
-        assert said(holder.result()) == [YES]
+        assert node_votes(holder.result()) == [YES]
         eventually(lambda: len(node.received()) == 3)
         of_token = [
             (received.name, received.connection) for received in node.received() if TOKEN in received.argv
@@ -99,7 +108,7 @@ def test_write_uses_the_connection_that_has_an_unanswered_write_of_its_token(eng
         attempts = [InBackground(lambda: attempt(engine, limit=0.15))]
         assert opened[0].wait(5)
         attempts.append(InBackground(lambda: attempt(engine, key=b"other", token=b"busy", limit=2.0)))
-        with check_of_time():
+        with timing_check():
             assert opened[1].wait(5)
         if last == 0:  # the connection with the unanswered write is returned last, and reused first
             gates[1].set()
@@ -109,10 +118,10 @@ def test_write_uses_the_connection_that_has_an_unanswered_write_of_its_token(eng
             assert attempts[0].result().verdict == UNDECIDED
             gates[1].set()
             attempts[1].result()
-        votes = ask(engine, RELEASE, TOKEN)
+        votes = send_request(engine, RELEASE, TOKEN)
         assert votes.deleted == 0
-        with check_of_time():
-            assert said(votes) == [YES]
+        with timing_check():
+            assert node_votes(votes) == [YES]
             assert len(node.peers) == 2  # the silent connection has not been replaced yet
         of_token = [one for one in node.received() if TOKEN in one.argv]
         assert [one.connection for one in of_token] == [0, 0, 0]
@@ -176,7 +185,7 @@ def test_write_order_is_kept_with_many_threads_and_tokens(engine_of) -> None:
                 token = b"%d-%d" % (number, count)
                 attempt(engine, key=token, token=token, limit=0.003)
                 tokens.append(token)
-                ask(engine, RELEASE, token, key=token, limit=1.0)
+                send_request(engine, RELEASE, token, key=token, limit=1.0)
                 for other in tokens[-5:]:
                     engine.undo(other, other)
 
@@ -186,7 +195,7 @@ def test_write_order_is_kept_with_many_threads_and_tokens(engine_of) -> None:
         eventually(lambda: not any(map(engine.pending, tokens)))
         assert not violations
         assert all("SET" not in commands[1:] for commands in names.values())
-        with check_of_time():
+        with timing_check():
             assert len(names.keys() - {PROBE_TOKEN}) == 160
         engine.close()
 
@@ -198,7 +207,7 @@ def test_failed_attempt_is_undone_on_nodes_that_may_have_executed_it(engine_of) 
     """The undo is sent on the connection of the attempt. Nodes that refused get none."""
     replies = [OK, error("OOM no room"), NIL, NIL, NIL]
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=reply))) for reply in replies]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=reply))) for reply in replies]
         engine = engine_of(*(node.url for node in nodes))
         for _ in range(3):
             assert attempt(engine, quorum=4).verdict in (REFUSED, UNDECIDED)
@@ -207,7 +216,7 @@ def test_failed_attempt_is_undone_on_nodes_that_may_have_executed_it(engine_of) 
             assert [command.name for command in node.received()] == ["SET", "EVAL"] * 3
             assert len(node.peers) == 1
         votes = attempt(engine, quorum=5)  # the first refusal decides, so other replies may be missing
-        for node, vote in zip(nodes[2:], said(votes)[2:], strict=True):
+        for node, vote in zip(nodes[2:], node_votes(votes)[2:], strict=True):
             if vote != 0:
                 assert [command.name for command in node.received()].count("EVAL") <= 3
 
@@ -216,7 +225,7 @@ def test_granted_attempt_is_not_undone(engine_of) -> None:
     """Nodes that replied too late, or with an error, get no undo either."""
     with ExitStack() as stack:
         replies = [OK, OK, error("OOM no room"), NIL, None]
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=reply))) for reply in replies]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=reply))) for reply in replies]
         engine = engine_of(*(node.url for node in nodes))
         assert attempt(engine, quorum=2).verdict == GRANTED
         attempt(engine, key=b"other", token=b"other", quorum=2)
@@ -227,15 +236,15 @@ def test_granted_attempt_is_not_undone(engine_of) -> None:
 @pytest.mark.every_case
 def test_undo_follows_an_unanswered_attempt_on_the_same_connection(engine_of) -> None:
     with ScriptedNode(
-        [expect("SET"), expect(is_delete), send(OK + b":1\r\n"), serve(by_name(SET=OK))]
+        [expect("SET"), expect(is_delete), send(OK + b":1\r\n"), serve(by_command(SET=OK))]
     ) as node:
         engine = engine_of(node.url)
         votes = attempt(engine, limit=0.02)
         assert votes.verdict == UNDECIDED
-        with check_of_time():
+        with timing_check():
             assert causes(votes) == [f"no answer within {round(20 * SLACK)} ms"]
         eventually(lambda: deletes(node))
-        eventually(lambda: said(attempt(engine, token=b"next")) == [YES])
+        eventually(lambda: node_votes(attempt(engine, token=b"next")) == [YES])
         engine.close()
 
 
@@ -249,7 +258,7 @@ def test_undo_uses_the_attempts_connection_even_if_others_are_idle(engine_of) ->
         barrier.wait(5)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_after_barrier, EVAL=OK + b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=reply_after_barrier, EVAL=OK + b":1\r\n")) as node:
         engine = engine_of(node.url)
         for thread in [InBackground(lambda: attempt(engine, token=None)) for _ in range(3)]:
             thread.result()
@@ -257,7 +266,7 @@ def test_undo_uses_the_attempts_connection_even_if_others_are_idle(engine_of) ->
         eventually(lambda: deletes(node))
         connections = [command.connection for command in node.received() if TOKEN in command.argv]
         assert connections[0] == connections[1]
-        with check_of_time():
+        with timing_check():
             assert len(connections) == 2
 
 
@@ -271,7 +280,7 @@ def test_interrupted_attempt_is_undone(engine_of) -> None:
 
     before = signal.signal(signal.SIGALRM, interrupt)
     try:
-        with ScriptedNode([expect("SET"), serve(by_name())], answer=by_name(SET=OK)) as node:
+        with ScriptedNode([expect("SET"), serve(by_command())], answer=by_command(SET=OK)) as node:
             engine = engine_of(node.url)
 
             def attempt_with_alarm() -> None:
@@ -281,7 +290,7 @@ def test_interrupted_attempt_is_undone(engine_of) -> None:
             started = time.monotonic()
             with pytest.raises(Interrupt):
                 attempt_with_alarm()
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < 0.02 + 0.1 * SLACK
             eventually(lambda: deletes(node), TOLERANCE)
             engine.close()
@@ -296,10 +305,12 @@ def test_interrupted_attempt_is_undone(engine_of) -> None:
 @pytest.mark.parametrize("replied", [b"", b"+", b"+OK\r"], ids=repr)
 def test_an_unanswered_write_is_undone_first_on_the_next_connection(engine_of, replied: bytes) -> None:
     first_connection = [expect("SET"), send(replied), hang_up()]
-    with ScriptedNode(first_connection, [expect(is_delete), send(b":1\r\n"), serve(by_name(SET=OK))]) as node:
+    with ScriptedNode(
+        first_connection, [expect(is_delete), send(b":1\r\n"), serve(by_command(SET=OK))]
+    ) as node:
         engine = engine_of(node.url)
-        assert said(attempt(engine)) == [FAULT]
-        assert said(eventually(lambda: votes_if_granted(engine))) == [YES]
+        assert node_votes(attempt(engine)) == [FAULT]
+        assert node_votes(eventually(lambda: votes_if_granted(engine))) == [YES]
         assert [command.name for command in node.received()] == ["SET", "EVAL", "SET"]
         engine.close()
 
@@ -311,14 +322,14 @@ def votes_if_granted(engine: Engine):
 
 @pytest.mark.parametrize(("elapsed", "is_pending"), [(5, True), (11, False)])
 def test_an_undo_is_pending_until_the_key_expires(engine_of, clock, elapsed: float, is_pending: bool) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
+    with ScriptedNode(answer=by_command(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
         attempt_while_refusing(engine, proxy, node)
         assert engine.pending(TOKEN)
         clock(elapsed)
         eventually(lambda: engine.pending(TOKEN) is is_pending)
-        proxy.heal()
-        assert said(eventually(lambda: votes_if_granted(engine))) == [YES]
+        proxy.clear_faults()
+        assert node_votes(eventually(lambda: votes_if_granted(engine))) == [YES]
         assert [command.name for command in node.received()] == (
             ["SET", "EVAL", "SET"] if is_pending else ["SET", "SET"]
         )
@@ -331,14 +342,14 @@ def attempt_while_refusing(engine: Engine, proxy: FaultProxy, node: ScriptedNode
     eventually(node.received, what="it has come through")
     proxy.refuse()
     proxy.reset_connections()
-    assert said(lost.result()) == [FAULT]
+    assert node_votes(lost.result()) == [FAULT]
 
 
 def test_a_pending_release_is_still_sent_after_the_engine_is_closed(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
+    with ScriptedNode(answer=by_command(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
         proxy.refuse()
-        assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
         engine.close()
         proxy.accept()
         eventually(lambda: deletes(node), what="the node got it")
@@ -348,18 +359,18 @@ def test_a_pending_release_is_still_sent_after_the_engine_is_closed(engine_of) -
 def test_an_undelivered_release_stays_pending_for_a_minute(
     engine_of, clock, elapsed: float, is_pending: bool
 ) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
+    with ScriptedNode(answer=by_command(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
         proxy.refuse()
-        assert said(ask(engine, RELEASE, TOKEN)) == [FAULT]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
         clock(elapsed)
         proxy.accept()
-        assert said(eventually(lambda: votes_if_granted(engine))) == [YES]
+        assert node_votes(eventually(lambda: votes_if_granted(engine))) == [YES]
         assert [command.name for command in node.received()] == (["EVAL", "SET"] if is_pending else ["SET"])
 
 
 def test_a_background_undo_connects_to_nodes_that_have_no_connection(engine_of) -> None:
-    with ScriptedNode(answer=by_name()) as node:
+    with ScriptedNode(answer=by_command()) as node:
         engine = engine_of(node.url)
         engine.undo(KEY, TOKEN)
         eventually(lambda: deletes(node), 2)

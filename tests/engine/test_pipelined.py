@@ -17,8 +17,8 @@ from redbolt._redis.packing import MAX_PACKED_BYTES, pack_arguments, pack_comman
 from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import HasAddress, eventually, raw
+from tests.support.deployments import command_calls
 from tests.support.proxy import FaultProxy
-from tests.support.waiting import calls
 
 SECOND = 10**9
 KEY = b"lock"
@@ -134,13 +134,13 @@ def test_burst_of_pipelined_reads_is_throttled(engine_kind: str, valkey: Any) ->
         all_votes = [engine.votes(*packed_gets(b"data")) for _ in range(1000)]
         futures = [engine.request(votes, EXISTS, KEY, (), 1, 20 * SECOND) for votes in all_votes]
         await asyncio.sleep(0)
-        eventually(lambda: calls(valkey, "get") > before + 200)
-        sent = calls(valkey, "get") - before
+        eventually(lambda: command_calls(valkey, "get") > before + 200)
+        sent = command_calls(valkey, "get") - before
         await asyncio.gather(*futures)
         assert all(votes.replies() == [[None]] for votes in all_votes)
         return sent
 
-    before = calls(valkey, "get")
+    before = command_calls(valkey, "get")
     raw(valkey, "SET", KEY, "token")
     assert asyncio.run(main()) < 600
 
@@ -171,7 +171,7 @@ def test_attempt_is_undone_if_its_pipelined_commands_get_no_reply(engine_kind: s
         votes = engine.votes(*packed_gets(b"data"))
         assert not engine.attempt(votes, KEY, None, Settings(10_000, 1, 0, SECOND))
         assert votes.verdict == UNDECIDED
-        proxy.heal()
+        proxy.clear_faults()
         assert engine.attempt(engine.votes(), KEY, None, Settings(10_000, 1, 0, SECOND))
     assert client.get(KEY.decode()) is not None
 

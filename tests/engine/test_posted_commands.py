@@ -17,13 +17,23 @@ from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
 from redbolt._redis.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import names
+from tests.support.event_loops import received_commands
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+)
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import Peer, ScriptedNode
+from tests.support.scripted_node import Peer, ScriptedNode
 from tests.support.steps import Argv, Step, expect, hang_up, ignore_rest, reset, send, serve, wait
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TOLERANCE = 0.15 * SLACK
 LATCH = b"latch"
@@ -48,7 +58,7 @@ def packets(peer: Peer) -> int:
 
 @on_linux
 def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
         (peer,) = node.peers
@@ -56,17 +66,17 @@ def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None
         for number in range(20):
             before = packets(peer)
             post(engine, b"latch %d" % number)
-            assert said(attempt(engine)) == [YES]
+            assert node_votes(attempt(engine)) == [YES]
             together += packets(peer) == before + 1  # a slow machine may send the DEL separately
         assert together > 0
-        assert names(node) == ["SET"] + ["DEL", "SET"] * 20
+        assert received_commands(node) == ["SET"] + ["DEL", "SET"] * 20
         assert [command.argv[1] for command in node.received("DEL")] == [b"latch %d" % i for i in range(20)]
         assert len(node.peers) == 1
 
 
 @pytest.mark.timing
 def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         for number in range(1, 4):
@@ -75,35 +85,35 @@ def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -
             eventually(lambda number=number: len(node.received("DEL")) == number)  # type: ignore[misc]
             delay = node.received("DEL")[-1].at - started
             assert delay > 0.03
-            with check_of_time():
+            with timing_check():
                 assert delay < 0.05 + TOLERANCE
         assert [command.argv for command in node.received("DEL")] == [(b"DEL", LATCH)] * 3
-        with check_of_time():
-            assert said(attempt(engine)) == [YES]
+        with timing_check():
+            assert node_votes(attempt(engine)) == [YES]
             assert len(node.peers) == 1
 
 
 def test_posted_command_is_dropped_if_there_is_no_connection(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         post(engine)
-        assert said(attempt(engine)) == [YES]
-        assert names(node) == ["SET"]
+        assert node_votes(attempt(engine)) == [YES]
+        assert received_commands(node) == ["SET"]
         post(engine)
         engine.close()
-        assert said(attempt(engine)) == [YES]
-        assert names(node).count("SET") == 2
-        assert set(names(node)) <= {"SET", "DEL"}
+        assert node_votes(attempt(engine)) == [YES]
+        assert received_commands(node).count("SET") == 2
+        assert set(received_commands(node)) <= {"SET", "DEL"}
 
 
 def test_post_rejects_a_key_that_is_too_long(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         with pytest.raises(ValueError, match="at most"):
             post(engine, b"k" * (MAX_KEY + 1))
-        assert said(attempt(engine)) == [YES]
-        assert names(node) == ["SET", "SET"]
+        assert node_votes(attempt(engine)) == [YES]
+        assert received_commands(node) == ["SET", "SET"]
 
 
 # ---- replies to posted commands ----
@@ -131,34 +141,34 @@ def test_reply_to_a_posted_command_is_not_counted_as_a_vote(
         attempt(engine)
         post(engine)
         post(engine)
-        assert said(attempt(engine)) == [vote]
+        assert node_votes(attempt(engine)) == [vote]
         held_back.clear()
-        assert said(attempt(engine)) == [YES]
+        assert node_votes(attempt(engine)) == [YES]
         assert len(node.peers) == 1
 
 
 @pytest.mark.parametrize("post_reply", [b":7\r\n", b"$2\r\nhi\r\n", b"*1\r\n:1\r\n"], ids=repr)
 def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, post_reply: bytes) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), expect("SET"), send(post_reply, OK), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
         votes = attempt(engine)
-        assert said(votes) == [FAULT]
+        assert node_votes(votes) == [FAULT]
         assert causes(votes) == ["the server's reply does not match the command"]
         eventually(lambda: not engine.pending(TOKEN), what="the try is undone")
-        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
+        assert node_votes(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
 
 
 def _attempt_expecting_grant(engine: Engine):
     votes = attempt(engine)
-    assert said(votes) == [YES], causes(votes)
+    assert node_votes(votes) == [YES], causes(votes)
     return votes
 
 
 def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=None)) as node:
+    with ScriptedNode(answer=by_command(SET=OK, DEL=None)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
@@ -175,13 +185,13 @@ def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
 def test_posted_command_is_not_resent_after_a_disconnect(engine_of, end) -> None:
     proceed = threading.Event()
     script: list[Step] = [expect("SET"), send(OK), wait(proceed), end()]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
         proceed.set()
         node.check()
-        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
+        assert node_votes(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
         assert [
             command.argv for command in node.received() if command.connection > 0 and LATCH in command.argv
         ] == []
@@ -189,14 +199,14 @@ def test_posted_command_is_not_resent_after_a_disconnect(engine_of, end) -> None
 
 def test_engine_reconnects_after_a_reset_with_a_posted_command_unanswered(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), reset()]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
         node.check()
-        assert said(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
+        assert node_votes(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
         post(engine)
-        assert said(attempt(engine)) == [YES]
+        assert node_votes(attempt(engine)) == [YES]
         assert len(node.peers) == 2
 
 
@@ -204,15 +214,15 @@ def test_engine_reconnects_after_a_reset_with_a_posted_command_unanswered(engine
 @pytest.mark.slow
 def test_connection_that_never_answers_a_posted_command_is_replaced(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), ignore_rest()]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
         eventually(lambda: node.received("DEL"))
         votes = attempt(engine, limit=0.05)
-        with check_of_time():
-            assert said(votes) == [FAULT]  # the attempt's reply would come after the missing reply
-        assert said(eventually(lambda: _attempt_expecting_grant(engine), 10)) == [YES]
+        with timing_check():
+            assert node_votes(votes) == [FAULT]  # the attempt's reply would come after the missing reply
+        assert node_votes(eventually(lambda: _attempt_expecting_grant(engine), 10)) == [YES]
         assert [command for command in node.received("DEL") if command.connection] == []
 
 
@@ -224,22 +234,22 @@ def test_posted_commands_do_not_pile_up_for_a_paused_server(engine_of, valkey) -
     for _ in range(200):
         post(engine, b"k" * 60_000)
     valkey.resume()
-    assert eventually(lambda: said(attempt(engine, b"another")) == [YES], 10)
+    assert eventually(lambda: node_votes(attempt(engine, b"another")) == [YES], 10)
     ran = raw(valkey, "INFO", "commandstats").get("cmdstat_del", {"calls": 0})["calls"]
     assert ran < 20
 
 
 def test_posts_from_many_threads_disturb_no_request_and_are_not_duplicated(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n", DEL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, DELIFEQ=b":1\r\n", DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
 
         def work(number: int) -> int:
             granted = 0
             for i in range(50):
                 token = b"%d-%d" % (number, i)
-                granted += said(attempt(engine, b"key %d" % number, token)) == [YES]
+                granted += node_votes(attempt(engine, b"key %d" % number, token)) == [YES]
                 post(engine, b"latch of " + token)
-                granted += said(ask(engine, RELEASE, token, key=b"key %d" % number)) == [YES]
+                granted += node_votes(send_request(engine, RELEASE, token, key=b"key %d" % number)) == [YES]
             return granted
 
         threads = [InBackground(lambda number=number: work(number)) for number in range(4)]  # type: ignore[misc]
@@ -251,13 +261,13 @@ def test_posts_from_many_threads_disturb_no_request_and_are_not_duplicated(engin
 
 def test_delay_before_a_posted_command_is_sent_does_not_time_out_the_node(engine_of, clock) -> None:
     """The posted command is still unanswered when the next command follows."""
-    with ScriptedNode(answer=by_name(SET=OK)) as node, FaultProxy(node) as proxy:
+    with ScriptedNode(answer=by_command(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
         attempt(engine)
         proxy.delay(down=0.05)
         post(engine)
         clock(1.1)
-        assert said(attempt(engine, limit=5)) == [YES]
+        assert node_votes(attempt(engine, limit=5)) == [YES]
 
 
 # ---- posted writes ----
@@ -287,13 +297,13 @@ def withholding_the_write(answer):
 
 def test_a_delete_follows_a_posted_write(engine_of) -> None:
     with ScriptedNode(
-        answer=withholding_the_write(by_name(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
+        answer=withholding_the_write(by_command(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
     ) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         attempt(engine, b"first", b"first")
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         assert engine.pending(TOKEN)
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         sent = [command for command in node.received() if TOKEN in command.argv]
         assert [command.name for command in sent] == ["SET", "DELIFEQ"]
         assert sent[0].argv == (b"SET", KEY, TOKEN, b"NX", b"PX", b"5000")
@@ -313,7 +323,7 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
         return Step("answer late", answer_late) if b"slow" in argv else OK
 
     with ScriptedNode(
-        answer=withholding_the_write(by_name(SET=slow, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
+        answer=withholding_the_write(by_command(SET=slow, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
     ) as node:
         engine = engine_of(node.url)
         first = InBackground(lambda: attempt(engine, b"slow", b"slow"))
@@ -322,7 +332,7 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         held_back.set()
         first.result()  # the first connection set is idle, and the next to be used
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         sent = [command for command in node.received() if TOKEN in command.argv]
         assert sent[0].name == "SET"
         assert len({command.connection for command in sent}) == 1
@@ -333,15 +343,15 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
 def test_posted_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) -> None:
     """The earlier write is unanswered, on a connection that another thread uses."""
     proceed = threading.Event()
-    script = [expect("SET"), wait(proceed), send(OK), expect("SET"), send(NIL), serve(by_name())]
-    with ScriptedNode(script, answer=by_name(SET=OK)) as node:
+    script = [expect("SET"), wait(proceed), send(OK), expect("SET"), send(NIL), serve(by_command())]
+    with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         first = InBackground(lambda: attempt(engine))
         eventually(lambda: node.received("SET"))
         attempt(engine, b"second", b"second")  # on another connection set
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
         proceed.set()
-        assert said(first.result()) == [YES]
+        assert node_votes(first.result()) == [YES]
         eventually(lambda: not engine.pending(TOKEN))
         assert {command.connection for command in node.received("SET") if TOKEN in command.argv} == {0}
         engine.close()
@@ -349,7 +359,7 @@ def test_posted_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) 
 
 def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(3)]
         engine = engine_of(*[node.url for node in nodes])
         attempt(engine, b"first", b"first", quorum=3)
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"), 0b101)
@@ -364,7 +374,7 @@ def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
 @pytest.mark.slow
 def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("SET"), hang_up()]
-    with ScriptedNode(script, answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(script, answer=by_command(SET=OK, EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine, b"first", b"first")
         engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
@@ -380,12 +390,12 @@ def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: L
     engine = engine_of(valkey.url)
     attempt(engine, b"first", b"first")
     valkey.pause()
-    assert said(attempt(engine, b"second", b"second", limit=0.05)) == [FAULT]
+    assert node_votes(attempt(engine, b"second", b"second", limit=0.05)) == [FAULT]
     engine.post(ACQUIRE, KEY, (TOKEN, b"5000"))
     time.sleep(0.1)
     valkey.resume()
-    eventually(lambda: said(attempt(engine, b"third", None)) == [YES])
-    with check_of_time():
+    eventually(lambda: node_votes(attempt(engine, b"third", None)) == [YES])
+    with timing_check():
         assert raw(valkey, "EXISTS", KEY) == 0
         assert not engine.pending(TOKEN)
 
@@ -402,4 +412,4 @@ def test_delayed_post_sent_with_an_undo_does_not_time_out_the_node(engine_of, va
             engine.undo(KEY, TOKEN)
 
         eventually(lambda: raw(valkey, "EXISTS", KEY) == 0)
-        assert said(attempt(engine, limit=5)) == [YES]
+        assert node_votes(attempt(engine, limit=5)) == [YES]

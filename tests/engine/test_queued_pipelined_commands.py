@@ -24,7 +24,7 @@ def test_replies_stay_matched_after_a_queued_request_with_pipelined_commands(eng
         eventually(lambda: raw(valkey, "EXISTS", KEY))
         engine.request(engine.votes(pack_command((b"ECHO", b"more")), 1), RELEASE, KEY, (TOKEN,), 1, 10**9)
         eventually(lambda: not raw(valkey, "EXISTS", KEY))
-        proxy.heal()
+        proxy.clear_faults()
         writing.result()
         eventually(lambda: not engine.pending(TOKEN))
         assert attempt(engine, b"next", b"next", limit=5).yes == 1

@@ -5,14 +5,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, NODE_READY, TRACKING_LOST
-from tests.support.key_trackers import LIMIT, heard
+from tests.support.key_trackers import LONG_TIMEOUT_NS, next_events
 from tests.support.proxy import FaultProxy
 from tests.support.twemproxy import HOST, sharding_proxy
 
 
 def track_once(tracker):
-    tracker.track(b"name", 1, LIMIT)
-    return heard(tracker)[0][::3]
+    tracker.track(b"name", 1, LONG_TIMEOUT_NS)
+    return next_events(tracker)[0][::3]
 
 
 @pytest.mark.parametrize("command", ["HELLO", "CLIENT"])
@@ -25,7 +25,7 @@ def test_tracking_is_retried_a_second_after_each_reset_in_the_handshake(make_tra
             clock(1)
             assert track_once(tracker) == (NODE_READY, 0)
             proxy.reset_connections()
-            assert heard(tracker) == [(TRACKING_LOST, 0, 0, 0)]
+            assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
 
 
 @pytest.mark.optional

@@ -15,14 +15,14 @@ import redbolt
 from redbolt import NodesUnavailable, ReleaseUnconfirmed
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import APIS, Actors
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.faults import E, within
-from tests.support.requests import InBackground, by_name
+from tests.support.deployments import command_calls
+from tests.support.faults import TOLERANCE, finishes_within
+from tests.support.requests import InBackground, by_command
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import calls
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 NAME = "name"
 NODE_TIMEOUT = 1.0 * SLACK
@@ -151,7 +151,7 @@ def failing_server(_servers: dict[str, LocalNode], error_code: str) -> LocalNode
     return _servers[error_code]
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=APIS)
 def make(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Callable[..., Any]]:
     """Yield a lock factory, for threads or for tasks."""
     with closing(Actors(request.param, engine_kind)) as actors:
@@ -169,12 +169,12 @@ def test_blocking_acquire_retries_until_the_server_error_clears(
     with ERROR_STATES[error_code](failing_server):
         with pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
-        with check_of_time():
+        with timing_check():
             assert error_code in str(caught.value.causes)
         started = time.monotonic()
         with (
-            check_of_time(),
-            within(0.2 + NODE_TIMEOUT + E),
+            timing_check(),
+            finishes_within(0.2 + NODE_TIMEOUT + TOLERANCE),
             pytest.raises(NodesUnavailable, match=error_code),
         ):
             lock.acquire(blocking_timeout=0.2)
@@ -227,9 +227,9 @@ def test_holder_extends_and_releases_if_allowed_and_otherwise_gets_the_server_er
     if error_code in ERRORS_ALLOWING_DELETES:  # the native command is tried again, and works
         assert lock.acquire()
         assert lock.extend(20)
-        scripts = calls(failing_server, "EVAL", "EVALSHA")
+        scripts = command_calls(failing_server, "EVAL", "EVALSHA")
         assert lock.extend(20)
-        assert calls(failing_server, "EVAL", "EVALSHA") == scripts
+        assert command_calls(failing_server, "EVAL", "EVALSHA") == scripts
     lock.release()
     assert not raw(failing_server, "EXISTS", NAME)
 
@@ -272,7 +272,7 @@ def test_blocking_acquire_retries_after_rare_transient_errors(
         errors_left -= 1
         return error(text) if errors_left >= 0 else b":1\r\n" if lock_type == "ReentrantLock" else b"+OK\r\n"
 
-    replies = by_name(SET=answer, EVALSHA=answer, EVAL=answer, DELIFEQ=b":1\r\n")
+    replies = by_command(SET=answer, EVALSHA=answer, EVAL=answer, DELIFEQ=b":1\r\n")
     with ScriptedNode(answer=replies) as node:
         lock = getattr(redbolt, lock_type)(node.url, NAME, 10, engine=engine_kind, sleep=0.01)
         with pytest.raises(NodesUnavailable) as caught:

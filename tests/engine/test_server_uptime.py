@@ -14,7 +14,7 @@ import redbolt
 from redbolt import NodesUnavailable
 from tests.support.clients import SLACK, eventually
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
 
 GRACE = 30.0

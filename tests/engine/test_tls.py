@@ -1,4 +1,4 @@
-"""TLS on both engines, on a real TLS server and on the test support's `TlsFront`."""
+"""TLS on both engines, on a real TLS server and on the test support's `TlsProxy`."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ from redbolt._pure.tls import TlsSocket
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.event_loops import on_loop
-from tests.support.lock_uses import cycle
+from tests.support.lock_uses import use_all_operations
 from tests.support.programs import finish, program
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.tls import Certificate, TlsFront
+from tests.support.timing_checks import timing_check
+from tests.support.tls import Certificate, TlsProxy
 
 pytestmark = pytest.mark.optional  # openssl, and redis-server for a server with TLS
 
@@ -46,8 +46,8 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate:
 
 
 @pytest.fixture
-def front(valkey: LocalNode, certificate: Certificate) -> Iterator[TlsFront]:
-    with TlsFront(valkey, certificate) as front:
+def front(valkey: LocalNode, certificate: Certificate) -> Iterator[TlsProxy]:
+    with TlsProxy(valkey, certificate) as front:
         yield front
         redbolt.close()
 
@@ -91,7 +91,7 @@ def test_tls_connection_uses_the_db_user_and_protocol_of_the_url(
         ] == [("4", "ann", "3")]
         assert connections[0]["laddr"].endswith(f":{tls_server.port}")
         assert not Lock(tls_server.url("&db=4", "ann:sesame@"), "name").acquire(blocking=False)
-    cycle(lock)
+    use_all_operations(lock)
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
@@ -103,7 +103,7 @@ def test_lock_works_with_a_tls_client_and_hides_its_password(
     user = {"username": "ann", "password": "sesame"}
     client = client_class(host="localhost", port=tls_server.port, db=1, **user, **settings)
     lock = Lock(Node.from_client(client), "name", engine=engine_kind)
-    cycle(lock)
+    use_all_operations(lock)
     assert lock.nodes[0].address == f"localhost:{tls_server.port}"
     assert "sesame" not in repr(lock.nodes) + repr(lock) + repr(lock.nodes[0].dialer)
 
@@ -119,9 +119,9 @@ def test_redlock_works_with_a_mix_of_tls_and_plain_nodes(
         node_timeout=2,
         engine=engine_kind,
     )
-    cycle(lock)
+    use_all_operations(lock)
     valkeys[0].pause()
-    cycle(
+    use_all_operations(
         RedLock(
             [tls_server.url(), valkeys[0].url, valkeys[1].unix_url],
             "name",
@@ -139,7 +139,7 @@ def test_a_client_certificate_is_presented(engine_kind: str, tls_server: TlsNode
         with pytest.raises((SetupError, NodesUnavailable), match=r"\[SSL: |reset|closed|EOF|pipe"):
             Lock(tls_server.url(), "name", engine=engine_kind).acquire(blocking=False)
         cert_options = f"&ssl_certfile={tls_server.path}&ssl_keyfile={tls_server.key}"
-        cycle(Lock(tls_server.url(cert_options), "name", engine=engine_kind))
+        use_all_operations(Lock(tls_server.url(cert_options), "name", engine=engine_kind))
     finally:
         raw(tls_server.node, "CONFIG", "SET", "tls-auth-clients", "optional")
 
@@ -156,7 +156,9 @@ def test_untrusted_certificate_raises_setup_error_unless_verification_is_off(
             with pytest.raises(SetupError, match="certificate verify failed"):
                 Lock(url, "name", engine=engine_kind).acquire(**options)
     assert raw(tls_server.node, "EXISTS", "name") == 0
-    cycle(Lock(f"rediss://localhost:{tls_server.port}?ssl_cert_reqs=none", "name", engine=engine_kind))
+    use_all_operations(
+        Lock(f"rediss://localhost:{tls_server.port}?ssl_cert_reqs=none", "name", engine=engine_kind)
+    )
 
 
 def test_intermediate_ca_alone_is_trusted_only_from_python_3_13_on(engine_kind, valkey, tmp_path):
@@ -171,10 +173,10 @@ def test_intermediate_ca_alone_is_trusted_only_from_python_3_13_on(engine_kind, 
     ):
         make = f"openssl req -x509 -nodes -newkey ed25519 -subj /CN={name} -keyout {name}.key -out {name}.crt"
         subprocess.run(f"{make} -addext {options}".split(), cwd=tmp_path, check=True, capture_output=True)
-    with TlsFront(valkey, served) as front:
+    with TlsProxy(valkey, served) as front:
         lock = Lock(front.url.replace("server.crt", "issuer.crt"), "name", engine=engine_kind)
         if sys.version_info >= (3, 13):
-            cycle(lock)
+            use_all_operations(lock)
         else:
             with pytest.raises(SetupError, match="certificate verify failed"):
                 lock.acquire(blocking=False)
@@ -184,10 +186,10 @@ def test_intermediate_ca_alone_is_trusted_only_from_python_3_13_on(engine_kind, 
 def test_host_name_mismatch_raises_setup_error_unless_the_check_is_off(
     engine_kind: str, valkey: LocalNode, tmp_path: Path
 ) -> None:
-    with TlsFront(valkey, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
+    with TlsProxy(valkey, Certificate(tmp_path, "elsewhere", "DNS:example.org")) as front:
         with pytest.raises(SetupError, match="certificate verify failed"):
             Lock(front.url, "name", engine=engine_kind).acquire(blocking=False)
-        cycle(Lock(front.url + "&ssl_check_hostname=False", "name", engine=engine_kind))
+        use_all_operations(Lock(front.url + "&ssl_check_hostname=False", "name", engine=engine_kind))
         redbolt.close()
 
 
@@ -202,7 +204,7 @@ def test_wrong_credentials_are_a_setup_error_without_the_password(
 
 def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, tls_server: TlsNode) -> None:
     lock = Lock(tls_server.url(), "name", timeout=20, engine=engine_kind)
-    cycle(lock)
+    use_all_operations(lock)
     tls_server.node.kill()
     try:
         with pytest.raises(NodesUnavailable):
@@ -218,7 +220,7 @@ def test_a_lock_reconnects_over_tls_after_a_server_restart(engine_kind: str, tls
 def test_paused_tls_server_executes_the_undo_when_it_resumes(engine_kind: str, tls_server: TlsNode) -> None:
     """The attempt, its undo and the end of the stream reach the server in this order, also over TLS."""
     lock = Lock(tls_server.url(), "undone", node_timeout=0.1, timeout=20, engine=engine_kind)
-    cycle(lock)
+    use_all_operations(lock)
     tls_server.node.pause()
     try:
         with pytest.raises(NodesUnavailable):
@@ -247,7 +249,7 @@ def test_the_engine_is_native_unless_a_setting_needs_the_pure_one(tls_server: Tl
 
 
 def test_expired_certificate_raises_setup_error(engine_kind: str, valkey: LocalNode, tmp_path: Path) -> None:
-    with TlsFront(valkey, Certificate(tmp_path, expired=True)) as front:
+    with TlsProxy(valkey, Certificate(tmp_path, expired=True)) as front:
         with pytest.raises(SetupError, match=rf"{front.port}: .*certificate has expired"):
             Lock(front.url, "name", engine=engine_kind).acquire()
         redbolt.close()
@@ -262,12 +264,12 @@ def test_replaced_ca_file_is_reloaded_for_new_connections(
     for name in ("first", "second"):
         certificate = Certificate(tmp_path, name)
         shutil.copy(certificate.path, ca)
-        with TlsFront(valkey, certificate) as front:
+        with TlsProxy(valkey, certificate) as front:
             url = f"rediss://{front.host}:{front.port}?ssl_ca_certs={ca}"
-            cycle(Lock(url, "name", engine=engine_kind))
+            use_all_operations(Lock(url, "name", engine=engine_kind))
             if name == "first":
                 old_lock, port = Lock(url, "name", engine=engine_kind), front.port
-    with TlsFront(valkey, certificate, port) as front:
+    with TlsProxy(valkey, certificate, port) as front:
         eventually(lambda: old_lock.acquire(blocking=False) or None)
         old_lock.release()
         redbolt.close()
@@ -286,9 +288,9 @@ def test_missing_certificate_file_raises_setup_error(
 def test_ssl_min_version_rejects_a_server_with_older_tls(
     engine_kind: str, valkey: LocalNode, certificate: Certificate
 ) -> None:
-    with TlsFront(valkey, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
+    with TlsProxy(valkey, certificate, newest=ssl.TLSVersion.TLSv1_2) as front:
         settings: dict[str, Any] = {"ssl": True, "ssl_ca_certs": front.ca, "host": front.host}
-        cycle(Lock(redis.Redis(port=front.port, **settings), "name", engine=engine_kind))
+        use_all_operations(Lock(redis.Redis(port=front.port, **settings), "name", engine=engine_kind))
         newer = redis.Redis(port=front.port, ssl_min_version=ssl.TLSVersion.TLSv1_3, **settings)
         with pytest.raises(SetupError, match=r"\[SSL: TLSV1_ALERT_PROTOCOL_VERSION\]"):
             Lock(newer, "name", engine=engine_kind).acquire()
@@ -304,7 +306,7 @@ def test_unanswered_tls_handshake_fails_at_the_node_timeout(
         started = time.monotonic()
         with pytest.raises(NodesUnavailable, match="no connection within 200 ms"):
             Lock(url, "name", engine=engine_kind, node_timeout=0.2).acquire(blocking=False)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 0.5 * SLACK
         redbolt.close()
         connection, _ = silent.accept()
@@ -314,7 +316,7 @@ def test_unanswered_tls_handshake_fails_at_the_node_timeout(
 
 @pytest.mark.slow
 @on_loop
-async def test_concurrent_tasks_can_lock_over_tls(engine_kind: str, loop_kind: str, front: TlsFront) -> None:
+async def test_concurrent_tasks_can_lock_over_tls(engine_kind: str, loop_kind: str, front: TlsProxy) -> None:
     locks = [
         redbolt.asyncio.Lock(front.url, f"name {i}", engine=engine_kind, node_timeout=5) for i in range(20)
     ]
@@ -419,7 +421,7 @@ def test_tls_socket_still_receives_after_its_write_side_is_shut_down(certificate
         assert eventually(lambda: read(ours)) == b"answer"
 
 
-def test_concurrent_threads_can_lock_over_tls(engine_kind: str, front: TlsFront, valkey: LocalNode) -> None:
+def test_concurrent_threads_can_lock_over_tls(engine_kind: str, front: TlsProxy, valkey: LocalNode) -> None:
     locks = [Lock(front.url, f"name {i}", node_timeout=5, engine=engine_kind) for i in range(6)]
 
     def work(lock: Lock) -> None:
@@ -438,7 +440,7 @@ def test_concurrent_threads_can_lock_over_tls(engine_kind: str, front: TlsFront,
 @pytest.mark.slow
 @pytest.mark.timing
 def test_interrupted_acquires_over_tls_leave_no_keys(
-    engine_kind: str, front: TlsFront, valkey: LocalNode
+    engine_kind: str, front: TlsProxy, valkey: LocalNode
 ) -> None:
     arguments: dict[str, Any] = {"times": 100, "span": 0.0015, "contended": False}
     with program(
@@ -446,7 +448,7 @@ def test_interrupted_acquires_over_tls_leave_no_keys(
     ) as process:
         result = json.loads(finish(process))
     assert result["wrong"] == []
-    with check_of_time():
+    with timing_check():
         assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
         assert result["inside"] > 10
     eventually(lambda: raw(valkey, "DBSIZE") == 0)
@@ -455,7 +457,7 @@ def test_interrupted_acquires_over_tls_leave_no_keys(
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
 def test_a_forked_child_leaves_the_streams_of_its_parent_open(
-    engine_kind: str, front: TlsFront, valkey: LocalNode, scenario: str
+    engine_kind: str, front: TlsProxy, valkey: LocalNode, scenario: str
 ) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}

@@ -11,7 +11,7 @@ import redis
 from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
 from redbolt.local import LocalNode
 from tests.support.clients import eventually
-from tests.support.tls import Certificate, TlsFront
+from tests.support.tls import Certificate, TlsProxy
 
 
 def connection_for(url: str) -> Any:
@@ -46,7 +46,7 @@ def test_first_acquire_already_reports_that_the_port_has_no_tls(engine_kind, val
 def test_redis_url_to_a_tls_port_suggests_the_rediss_scheme(
     engine_kind: str, valkey: LocalNode, tmp_path: Path
 ) -> None:
-    with TlsFront(valkey, Certificate(tmp_path)) as front:
+    with TlsProxy(valkey, Certificate(tmp_path)) as front:
         with pytest.raises(NodesUnavailable, match="expects TLS, the URL must begin with rediss://"):
             Lock(f"redis://{front.host}:{front.port}", "name", engine=engine_kind).acquire(blocking=False)
 
@@ -57,7 +57,7 @@ def test_a_slow_tls_handshake_is_retried_with_the_full_timeout(
 ) -> None:
     """If the first handshake exceeds its short timeout, a second one gets the client's full timeout."""
     monkeypatch.setattr("redbolt._clients.tls_port._FIRST_HANDSHAKE_TIMEOUT", 1e-6)
-    with TlsFront(valkey, Certificate(tmp_path)) as front:
+    with TlsProxy(valkey, Certificate(tmp_path)) as front:
         connection = connection_for(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}")
         connection.connect()
         assert connection.socket_timeout != 1e-6

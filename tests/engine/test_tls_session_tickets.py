@@ -21,7 +21,7 @@ from redbolt._clients.sentinel import SentinelPrimary
 from redbolt.local import LocalNode, LocalSentinels
 from tests.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
-from tests.support.tls import Certificate, TlsFront
+from tests.support.tls import Certificate, TlsProxy
 
 pytestmark = pytest.mark.optional  # openssl
 
@@ -44,26 +44,26 @@ def _tickets_come_first(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.fixture
-def sentinel(certificate: Certificate) -> Iterator[tuple[LocalSentinels, TlsFront]]:  # noqa: F811
-    with LocalSentinels(1, 1, down_after=20) as group, TlsFront(group.sentinels[0], certificate) as tls:
+def sentinel(certificate: Certificate) -> Iterator[tuple[LocalSentinels, TlsProxy]]:  # noqa: F811
+    with LocalSentinels(1, 1, down_after=20) as group, TlsProxy(group.sentinels[0], certificate) as tls:
         yield group, tls
         redbolt.close()
 
 
 @pytest.mark.gate
-def test_admin_who_works_with_early_session_tickets(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
+def test_admin_who_works_with_early_session_tickets(valkey: LocalNode, front: TlsProxy) -> None:  # noqa: F811
     raw(valkey, "SET", "order", "token", "EX", 60)
     [held] = admin.who(front.url, "order")
     assert not held.error
     assert held.token == "token"
 
 
-def test_doctor_finds_no_problem_with_early_session_tickets(front: TlsFront) -> None:  # noqa: F811
+def test_doctor_finds_no_problem_with_early_session_tickets(front: TlsProxy) -> None:  # noqa: F811
     [found] = examine_nodes(front.url)
     assert found["problems"] == []
 
 
-def test_a_connection_that_the_server_has_closed_is_replaced(valkey: LocalNode, front: TlsFront) -> None:  # noqa: F811
+def test_a_connection_that_the_server_has_closed_is_replaced(valkey: LocalNode, front: TlsProxy) -> None:  # noqa: F811
     with servers(front.url) as [server]:
         first = server.client.client_id()
         [connection] = server.client.connection_pool._available_connections
@@ -74,7 +74,7 @@ def test_a_connection_that_the_server_has_closed_is_replaced(valkey: LocalNode, 
 
 @pytest.mark.slow
 def test_sentinel_discovery_works_with_early_session_tickets(
-    engine_kind: str, sentinel: tuple[LocalSentinels, TlsFront]
+    engine_kind: str, sentinel: tuple[LocalSentinels, TlsProxy]
 ) -> None:
     group, tls = sentinel
     options = {"ssl": True, "ssl_ca_certs": tls.ca}
@@ -85,7 +85,7 @@ def test_sentinel_discovery_works_with_early_session_tickets(
 
 @pytest.mark.slow
 def test_sentinel_listener_subscribes_with_early_session_tickets(
-    sentinel: tuple[LocalSentinels, TlsFront],
+    sentinel: tuple[LocalSentinels, TlsProxy],
 ) -> None:
     group, tls = sentinel
     options = {"ssl": True, "ssl_ca_certs": tls.ca, **PLAIN_HANDSHAKE}

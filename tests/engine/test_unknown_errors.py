@@ -15,9 +15,9 @@ from redbolt._redis.packing import pack_arguments
 from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.requests import TOKEN, ask, by_name, causes, said, warmed_up
+from tests.support.requests import TOKEN, by_command, causes, node_votes, send_request, warmed_up
 from tests.support.resp import OK, command, error, reply_length
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv
 
 NAME = "name"
@@ -157,23 +157,23 @@ def test_unknown_error_causes_no_fallback_from_a_variant_that_has_worked(
 ) -> None:
     """The error is reported, and the next request uses the same variant."""
     answers = iter([b":1\r\n", error("ERR something went wrong"), b":1\r\n"])
-    with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
+    with ScriptedNode(answer=by_command(DELIFEQ=lambda _: next(answers))) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), causes(votes)) == ([FAULT], ["ERR something went wrong"])
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
+        votes = send_request(engine, RELEASE, TOKEN)
+        assert (node_votes(votes), causes(votes)) == ([FAULT], ["ERR something went wrong"])
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         assert [command.name for command in node.received()] == ["DELIFEQ"] * 3
 
 
 @pytest.mark.parametrize("error_text", ["LOADING the dataset", "BUSY a script", "no upstream host"])
 def test_transient_error_causes_no_fallback(engine_of: Callable[..., Any], error_text: str) -> None:
     answers = iter([error(error_text), b":1\r\n"])
-    with ScriptedNode(answer=by_name(DELIFEQ=lambda _: next(answers))) as node:
+    with ScriptedNode(answer=by_command(DELIFEQ=lambda _: next(answers))) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
-        votes = ask(engine, RELEASE, TOKEN)
-        assert (said(votes), causes(votes)) == ([FAULT], [error_text])
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+        votes = send_request(engine, RELEASE, TOKEN)
+        assert (node_votes(votes), causes(votes)) == ([FAULT], [error_text])
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         assert [command.name for command in node.received()] == ["DELIFEQ"] * 2
 
 
@@ -186,12 +186,12 @@ def test_unsupported_variants_are_probed_again_after_five_minutes(
     def delete(argv: Argv) -> bytes:
         return b":1\r\n" if upgraded else error("unsupported command")
 
-    with ScriptedNode(answer=by_name(DELIFEQ=delete, DELEX=delete, EVALSHA=b":1\r\n", SET=OK)) as node:
+    with ScriptedNode(answer=by_command(DELIFEQ=delete, DELEX=delete, EVALSHA=b":1\r\n", SET=OK)) as node:
         engine = engine_of(node.url)
 
         def commands_of_next_release() -> list[str]:
             before = len(node.received())
-            assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+            assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
             return [command.name for command in node.received()[before:] if command.name != "PING"]
 
         assert [commands_of_next_release() for _ in range(4)] == [
@@ -206,7 +206,7 @@ def test_unsupported_variants_are_probed_again_after_five_minutes(
         clock(101)
         assert commands_of_next_release() == ["DELIFEQ", "EVAL"]
         assert commands_of_next_release() == ["DELIFEQ"]
-        ask(engine, EXISTS)
+        send_request(engine, EXISTS)
 
 
 def test_an_error_of_the_last_variant_is_reported(make, valkey: LocalNode) -> None:

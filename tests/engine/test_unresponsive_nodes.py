@@ -14,10 +14,19 @@ from redbolt._engine import Engine
 from redbolt._redis.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
 from tests.support.clients import SLACK, eventually
-from tests.support.event_loops import names
-from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said
+from tests.support.event_loops import received_commands
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    with_new_engines,
+)
 from tests.support.resp import NIL, OK, PONG, error, push
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     Answer,
     Argv,
@@ -32,7 +41,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 TOLERANCE = 0.15 * SLACK
 SHORT_TIMEOUT = 0.02  # seconds: the node timeout of requests that get no reply
@@ -49,13 +58,13 @@ SKIPPED_COMMANDS: list[tuple[Command, tuple[bytes, ...]]] = [
 
 
 def try_acquire(engine: Engine) -> bool:
-    return said(attempt(engine, token=b"next")) == [YES]
+    return node_votes(attempt(engine, token=b"next")) == [YES]
 
 
 def make_unresponsive(engine: Engine, limit: float = SHORT_TIMEOUT) -> None:
     votes = attempt(engine, limit=limit)
     assert votes.verdict == UNDECIDED
-    with check_of_time():
+    with timing_check():
         assert causes(votes) == [f"no answer within {round(limit * SLACK * 1000)} ms"]
 
 
@@ -65,22 +74,22 @@ def make_unresponsive(engine: Engine, limit: float = SHORT_TIMEOUT) -> None:
 @pytest.mark.timing
 @pytest.mark.every_case
 def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
-    with ScriptedNode([ignore_rest()], answer=by_name()) as node:
+    with ScriptedNode([ignore_rest()], answer=by_command()) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         started = time.monotonic()
-        with check_of_time():
+        with timing_check():
             for _ in range(20):
                 votes = attempt(engine, token=None, limit=5.0)
-                assert (said(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
+                assert (node_votes(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
             for command, args in SKIPPED_COMMANDS:
-                votes = ask(engine, command, *args, limit=5.0)
-                assert (said(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
+                votes = send_request(engine, command, *args, limit=5.0)
+                assert (node_votes(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
             assert time.monotonic() - started < TOLERANCE, "it was waited for"
-            assert said(ask(engine, RELEASE, b"held", limit=SHORT_TIMEOUT)) == [FAULT]
+            assert node_votes(send_request(engine, RELEASE, b"held", limit=SHORT_TIMEOUT)) == [FAULT]
         engine.undo(KEY, b"discarded")
         eventually(lambda: len(node.received()) == 4)
-        with check_of_time():
+        with timing_check():
             first, undo, release, discarded = node.received()
             assert (first.name, undo.name) == ("SET", "EVAL")
             assert b"held" in release.argv
@@ -91,19 +100,19 @@ def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
 @pytest.mark.timing
 def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -> None:
     with ExitStack() as stack:
-        silent = stack.enter_context(ScriptedNode([ignore_rest()], answer=by_name()))
+        silent = stack.enter_context(ScriptedNode([ignore_rest()], answer=by_command()))
         others = [
-            stack.enter_context(ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":1\r\n"))) for _ in range(2)
+            stack.enter_context(ScriptedNode(answer=by_command(SET=OK, DELIFEQ=b":1\r\n"))) for _ in range(2)
         ]
         engine = engine_of(silent.url, *(node.url for node in others))
         assert attempt(engine, quorum=3, limit=SHORT_TIMEOUT).verdict == UNDECIDED
         started = time.monotonic()
-        with check_of_time():
+        with timing_check():
             for _ in range(10):
                 votes = attempt(engine, token=None, quorum=2, limit=5.0)
                 assert votes.verdict == GRANTED
                 assert causes(votes)[0] == SKIPPED_MESSAGE
-                assert ask(engine, RELEASE, votes.token, quorum=2, limit=5.0).verdict == GRANTED
+                assert send_request(engine, RELEASE, votes.token, quorum=2, limit=5.0).verdict == GRANTED
             assert time.monotonic() - started < TOLERANCE
         engine.close()
 
@@ -113,18 +122,18 @@ def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engi
     """The request ends with the quorum. The third node does not reply within the node timeout."""
     with ExitStack() as stack:
         silent = stack.enter_context(
-            ScriptedNode([expect("EXISTS"), send(b":1\r\n"), ignore_rest()], answer=by_name())
+            ScriptedNode([expect("EXISTS"), send(b":1\r\n"), ignore_rest()], answer=by_command())
         )
-        others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
+        others = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(2)]
         engine = engine_of(silent.url, *(node.url for node in others))
-        ask(engine, EXISTS, quorum=3)
-        with check_of_time():
+        send_request(engine, EXISTS, quorum=3)
+        with timing_check():
             assert attempt(engine, quorum=2, limit=SHORT_TIMEOUT).verdict == GRANTED
         eventually(
             lambda: causes(attempt(engine, token=None, quorum=3, limit=SHORT_TIMEOUT))[0] == SKIPPED_MESSAGE
         )
-        with check_of_time():
-            assert names(silent).count("SET") <= 2
+        with timing_check():
+            assert received_commands(silent).count("SET") <= 2
         engine.close()
 
 
@@ -153,16 +162,16 @@ def test_any_late_reply_makes_an_unresponsive_node_available_again(engine_of, la
         tell(sent),
         serve(responder_after(late)),
     ]
-    with ScriptedNode(script, answer=by_name()) as node:  # a failed undo is retried on another connection
+    with ScriptedNode(script, answer=by_command()) as node:  # a failed undo is retried on another connection
         engine = engine_of(node.url)
         make_unresponsive(engine)
-        with check_of_time():
+        with timing_check():
             assert causes(attempt(engine, token=b"early")) == [SKIPPED_MESSAGE]
         proceed.set()
         assert sent.wait(5)
         eventually(lambda: try_acquire(engine), 1)
-        with check_of_time():
-            assert names(node)[2] == "SET"
+        with timing_check():
+            assert received_commands(node)[2] == "SET"
             assert node.received()[2].argv[2] == b"next"
         engine.close()
 
@@ -188,16 +197,16 @@ def test_push_message_does_not_make_an_unresponsive_node_available(engine_of) ->
         tell(sent),
         ignore_rest(),
     ]
-    with ScriptedNode(script, answer=by_name()) as node:
+    with ScriptedNode(script, answer=by_command()) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         proceed.set()
         assert sent.wait(5)
-        with check_of_time():
+        with timing_check():
             for _ in range(20):
                 assert causes(attempt(engine, token=None)) == [SKIPPED_MESSAGE]
                 time.sleep(0.001)
-            assert names(node) == ["SET", "EVAL"]
+            assert received_commands(node) == ["SET", "EVAL"]
         engine.close()
 
 
@@ -205,21 +214,21 @@ def test_push_message_does_not_make_an_unresponsive_node_available(engine_of) ->
 def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping(engine_of, clock) -> None:
     """Only PING is sent until the node has replied to it."""
     proceed = threading.Event()
-    second = [expect(["PING"]), wait(proceed), send(PONG), serve(by_name(SET=OK, EVAL=b":0\r\n"))]
+    second = [expect(["PING"]), wait(proceed), send(PONG), serve(by_command(SET=OK, EVAL=b":0\r\n"))]
     with ScriptedNode([ignore_rest(), hang_up()], second) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         clock(1.5)
-        eventually(lambda: names(node, 1) == ["PING"])
-        with check_of_time():
+        eventually(lambda: received_commands(node, 1) == ["PING"])
+        with timing_check():
             for _ in range(5):
                 votes = attempt(engine, token=None, limit=SHORT_TIMEOUT)
-                assert said(votes) == [FAULT]
-            assert names(node, 1) == ["PING"]
+                assert node_votes(votes) == [FAULT]
+            assert received_commands(node, 1) == ["PING"]
         proceed.set()
         eventually(lambda: try_acquire(engine))
-        with check_of_time():
-            assert names(node, 1)[:2] in (["PING", "EVAL"], ["PING", "SET"])
+        with timing_check():
+            assert received_commands(node, 1)[:2] in (["PING", "EVAL"], ["PING", "SET"])
         engine.close()
 
 
@@ -227,15 +236,15 @@ def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping
 def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> None:
     """A proxy may answer PING with an error, or hang up."""
     answers: list[bytes | Step] = [error("ERR unknown command 'PING'"), hang_up()]
-    for answer in anew(answers):
+    for answer in with_new_engines(answers):
         with ScriptedNode(
-            [ignore_rest(), hang_up()], answer=by_name(SET=OK, PING=answer, EVAL=b":0\r\n")
+            [ignore_rest(), hang_up()], answer=by_command(SET=OK, PING=answer, EVAL=b":0\r\n")
         ) as node:
             engine = engine_of(node.url)
             make_unresponsive(engine)
             clock(1.5)
             eventually(partial(try_acquire, engine))
-            with check_of_time():
+            with timing_check():
                 assert len(node.received("PING")) == 1
             engine.close()
 
@@ -243,12 +252,12 @@ def test_a_node_that_rejects_ping_becomes_available_again(engine_of, clock) -> N
 @pytest.mark.timing
 def test_reconnecting_to_a_node_with_a_password_sends_auth_first(engine_of, clock) -> None:
     first = [expect("AUTH"), send(OK), ignore_rest(), hang_up()]
-    with ScriptedNode(first, answer=by_name(AUTH=OK, SET=OK, EVAL=b":0\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(AUTH=OK, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
         make_unresponsive(engine, limit=0.3)  # long enough for the handshake
         clock(1.5 * SLACK)
         eventually(lambda: try_acquire(engine))
-        assert names(node, 1)[0] == "AUTH"
+        assert received_commands(node, 1)[0] == "AUTH"
         engine.close()
 
 
@@ -260,7 +269,7 @@ def test_unused_engine_stops_probing_an_unresponsive_node(engine_of, clock) -> N
         for _ in range(20):
             clock(100)
             time.sleep(0.005)
-        with check_of_time():
+        with timing_check():
             assert len(node.peers) < 6
         engine.close()
 
@@ -274,7 +283,7 @@ def test_replaced_connection_is_drained(engine_of, clock) -> None:
     done = threading.Event()
     late = [send(OK), sleep(0.01), send(b":1\r\n"), sleep(0.01), send(push("bye")), tell(done), hang_up()]
     first = [expect("SET"), expect("EVAL"), expect_end(), *late]
-    with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         clock(1.5)
@@ -290,15 +299,15 @@ def test_undos_of_a_retired_connection_are_resent_immediately_and_after_it_close
     """
     half_closed, proceed = threading.Event(), threading.Event()
     first = [expect("SET"), expect("EVAL"), expect_end(), tell(half_closed), wait(proceed), hang_up()]
-    with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         clock(1.5)
         assert half_closed.wait(5)
         eventually(lambda: try_acquire(engine))
-        with check_of_time():
+        with timing_check():
             assert engine.pending(TOKEN)
-            assert names(node, 1).count("EVAL") == 1
+            assert received_commands(node, 1).count("EVAL") == 1
         proceed.set()
         undo = eventually(
             lambda: [command for command in node.received("EVAL") if command.connection == 1][1:]
@@ -316,7 +325,7 @@ def test_undo_on_a_retired_connection_stops_being_pending_when_the_key_expires(e
         tell(half_closed),
         *[sleep(0.01), send(b":1\r\n", may_fail=True)] * 30,
     ]
-    with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(PING=PONG, SET=OK, EVAL=b":0\r\n")) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         clock(1.5)
@@ -339,7 +348,7 @@ def test_close_lets_the_server_execute_commands_in_flight(engine_of) -> None:
         sleep(0.01),
         send(b":1\r\n"),
     ]
-    with ScriptedNode([*script, hang_up()], answer=by_name(PING=PONG)) as node:
+    with ScriptedNode([*script, hang_up()], answer=by_command(PING=PONG)) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
         engine.close()
@@ -373,7 +382,9 @@ def test_a_release_beyond_the_limit_of_unanswered_commands_reports_an_error(engi
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)
-        found = [causes(ask(engine, RELEASE, b"t" * 60_000, key=b"k", limit=0.001))[0] for _ in range(8)]
-        with check_of_time():
+        found = [
+            causes(send_request(engine, RELEASE, b"t" * 60_000, key=b"k", limit=0.001))[0] for _ in range(8)
+        ]
+        with timing_check():
             assert found[-1] in ("too many unanswered commands", "queued behind an unanswered write")
         engine.close()

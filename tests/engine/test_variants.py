@@ -12,10 +12,20 @@ from redbolt._engine.contract import PROBE_TOKEN
 from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TTL, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import names
-from tests.support.requests import KEY, TOKEN, anew, ask, attempt, by_name, causes, said, warmed_up
+from tests.support.event_loops import received_commands
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+    with_new_engines,
+)
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     Argv,
     Step,
@@ -58,10 +68,10 @@ def is_digest(word: bytes) -> bool:
 @pytest.mark.parametrize("no_script", NO_SCRIPT.values(), ids=NO_SCRIPT)
 def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_script: str) -> None:
     refusals = {name: error(text.replace("delifeq", name.lower())) for name in ("DELIFEQ", "DELEX")}
-    answer = by_name(**refusals, EVALSHA=error(no_script), EVAL=b":1\r\n")
+    answer = by_command(**refusals, EVALSHA=error(no_script), EVAL=b":1\r\n")
     with ScriptedNode(answer=answer) as node:
-        votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([YES], 1)
+        votes = send_request(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
+        assert (node_votes(votes), votes.deleted) == ([YES], 1)
         first, second, third, fourth = (command.argv for command in node.received())
         assert first == (b"DELIFEQ", KEY, TOKEN)
         assert second == (b"DELEX", KEY, b"IFEQ", TOKEN)
@@ -78,10 +88,10 @@ def test_a_release_tries_each_command_variant_in_order(engine_of, text: str, no_
     "text", ["ERR syntax error", "NOPERM this user has no permissions to run the 'set' command"]
 )
 def test_an_extend_tries_each_command_variant_in_order(engine_of, text: str, no_script: str) -> None:
-    answer = by_name(SET=error(text), EVALSHA=error(no_script), EVAL=b":1\r\n")
+    answer = by_command(SET=error(text), EVALSHA=error(no_script), EVAL=b":1\r\n")
     with ScriptedNode(answer=answer) as node:
-        votes = ask(warmed_up(engine_of(node.url), EXTEND), EXTEND, TOKEN, b"777")
-        assert (said(votes), votes.token) == ([YES], TOKEN)
+        votes = send_request(warmed_up(engine_of(node.url), EXTEND), EXTEND, TOKEN, b"777")
+        assert (node_votes(votes), votes.token) == ([YES], TOKEN)
         native, by_digest, by_text = (command.argv for command in node.received())
         assert native == (b"SET", KEY, TOKEN, b"IFEQ", TOKEN, b"PX", b"777")
         assert by_digest[0] == b"EVALSHA"
@@ -93,14 +103,14 @@ def test_an_extend_tries_each_command_variant_in_order(engine_of, text: str, no_
 def test_fallback_works_wherever_the_error_replies_are_split(engine_of) -> None:
     replies = {name: error(f"ERR unknown command '{name}'") for name in ("DELIFEQ", "DELEX")}
     replies |= {"EVALSHA": error("NOSCRIPT No matching script."), "EVAL": b":1\r\n"}
-    for position in anew(range(1, 30)):
+    for position in with_new_engines(range(1, 30)):
         pieces: dict[str, bytes | Step] = {
             name: split(text, position, pause=0.0003) if position < len(text) else text
             for name, text in replies.items()
         }
-        with ScriptedNode(answer=by_name(**pieces)) as node:
-            votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
-            assert (said(votes), votes.deleted) == ([YES], 1), f"cut at {position}"
+        with ScriptedNode(answer=by_command(**pieces)) as node:
+            votes = send_request(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
+            assert (node_votes(votes), votes.deleted) == ([YES], 1), f"cut at {position}"
 
 
 @pytest.mark.parametrize("supported", ["DELIFEQ", "DELEX", "EVALSHA", "EVAL"])
@@ -114,8 +124,8 @@ def test_the_variant_that_worked_is_remembered(engine_of, supported: str) -> Non
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         for _ in range(3):
-            assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert names(node) == [*tried, supported, supported]
+            assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
+        assert received_commands(node) == [*tried, supported, supported]
 
 
 def test_evalsha_is_used_again_after_a_flushed_script_is_reloaded(engine_of) -> None:
@@ -131,51 +141,51 @@ def test_evalsha_is_used_again_after_a_flushed_script_is_reloaded(engine_of) -> 
     with ScriptedNode(answer=answer) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         for _ in range(3):
-            assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+            assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         scripts.clear()
         for _ in range(2):
-            assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+            assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         first = ["DELIFEQ", "DELEX", "EVALSHA", "EVAL", "EVAL", "EVALSHA"]
-        assert names(node) == [*first, "EVALSHA", "EVAL", "EVALSHA"]
+        assert received_commands(node) == [*first, "EVALSHA", "EVAL", "EVALSHA"]
 
 
 def test_the_working_variant_is_remembered_per_node(engine_of) -> None:
-    new = by_name(SET=OK, DELIFEQ=b":1\r\n")
-    redis = by_name(SET=OK, DELIFEQ=unknown_command, DELEX=b":1\r\n")
-    old = by_name(SET=OK, DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=b":1\r\n")
+    new = by_command(SET=OK, DELIFEQ=b":1\r\n")
+    redis = by_command(SET=OK, DELIFEQ=unknown_command, DELEX=b":1\r\n")
+    old = by_command(SET=OK, DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=b":1\r\n")
     with ScriptedNode(answer=new) as a, ScriptedNode(answer=redis) as b, ScriptedNode(answer=old) as c:
         engine = warmed_up(engine_of(a.url, b.url, c.url), RELEASE)
         for _ in range(2):
-            votes = ask(engine, RELEASE, TOKEN, quorum=3)
+            votes = send_request(engine, RELEASE, TOKEN, quorum=3)
             assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 3)
-        assert names(a) == ["DELIFEQ", "DELIFEQ"]
-        assert names(b) == ["DELIFEQ", "DELEX", "DELEX"]
-        assert names(c) == ["DELIFEQ", "DELEX", "EVALSHA", "EVALSHA"]
+        assert received_commands(a) == ["DELIFEQ", "DELIFEQ"]
+        assert received_commands(b) == ["DELIFEQ", "DELEX", "DELEX"]
+        assert received_commands(c) == ["DELIFEQ", "DELEX", "EVALSHA", "EVALSHA"]
 
 
 def test_a_command_falls_back_when_its_permission_is_revoked(engine_of) -> None:
     answers = iter([b":1\r\n", error("NOPERM User worker has no permissions to run the 'delifeq' command")])
-    with ScriptedNode(answer=by_name(DELIFEQ=lambda argv: next(answers), DELEX=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(DELIFEQ=lambda argv: next(answers), DELEX=b":1\r\n")) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
-        assert [said(ask(engine, RELEASE, TOKEN)) for _ in range(3)] == [[YES]] * 3
-        assert names(node) == ["DELIFEQ", "DELIFEQ", "DELEX", "DELEX"]
+        assert [node_votes(send_request(engine, RELEASE, TOKEN)) for _ in range(3)] == [[YES]] * 3
+        assert received_commands(node) == ["DELIFEQ", "DELIFEQ", "DELEX", "DELEX"]
 
 
 def test_if_every_variant_fails_the_last_error_is_the_cause(engine_of) -> None:
     denied = error("NOPERM User worker has no permissions to run the 'eval' command")
     with ScriptedNode(
-        answer=by_name(DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=denied, EVAL=denied)
+        answer=by_command(DELIFEQ=unknown_command, DELEX=unknown_command, EVALSHA=denied, EVAL=denied)
     ) as node:
-        votes = ask(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
-        assert (said(votes), causes(votes)) == ([FAULT], [denied[1:-2].decode()])
+        votes = send_request(warmed_up(engine_of(node.url), RELEASE), RELEASE, TOKEN)
+        assert (node_votes(votes), causes(votes)) == ([FAULT], [denied[1:-2].decode()])
         assert len(node.received()) == 4
 
 
 def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=unknown_command, GETRANGE=unknown_command)) as node:
+    with ScriptedNode(answer=by_command(SET=unknown_command, GETRANGE=unknown_command)) as node:
         engine = engine_of(node.url)
-        for votes in (attempt(engine), ask(engine, IS_OWNER, TOKEN, b"5")):
-            assert said(votes) == [FAULT]
+        for votes in (attempt(engine), send_request(engine, IS_OWNER, TOKEN, b"5")):
+            assert node_votes(votes) == [FAULT]
             assert "unknown command" in causes(votes)[0]
 
 
@@ -191,8 +201,8 @@ def test_script_is_used_until_a_probe_of_a_plain_command_succeeds(engine_of) -> 
 
     with ScriptedNode(answer=answer) as node:
         engine = engine_of(node.url)
-        assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(4)] == [1] * 4
-        assert names(node) == ["EVAL", "DELIFEQ", "EVAL", "DELEX", "EVAL", "DELEX"]
+        assert [send_request(engine, RELEASE, TOKEN).deleted for _ in range(4)] == [1] * 4
+        assert received_commands(node) == ["EVAL", "DELIFEQ", "EVAL", "DELEX", "EVAL", "DELEX"]
 
 
 def test_variant_probe_does_not_modify_the_key(engine_of, valkey) -> None:
@@ -201,18 +211,18 @@ def test_variant_probe_does_not_modify_the_key(engine_of, valkey) -> None:
     for _ in range(3):
         raw(valkey, "SET", KEY, "old")
         assert engine.attempt(engine.votes(), KEY, TOKEN, hand_off, (b"old",))
-        assert said(ask(engine, EXTEND, TOKEN, b"60000")) == [YES]
-        assert ask(engine, RELEASE, TOKEN).deleted == 1
+        assert node_votes(send_request(engine, EXTEND, TOKEN, b"60000")) == [YES]
+        assert send_request(engine, RELEASE, TOKEN).deleted == 1
 
 
 def test_script_is_first_sent_with_eval_on_each_connection(engine_of) -> None:
-    with ScriptedNode(answer=by_name()) as node:
+    with ScriptedNode(answer=by_command()) as node:
         engine = engine_of(node.url)
         for _ in range(2):
-            ask(engine, SET_TTL, TOKEN, b"1000")
-            ask(engine, SET_TTL, TOKEN, b"1000")
+            send_request(engine, SET_TTL, TOKEN, b"1000")
+            send_request(engine, SET_TTL, TOKEN, b"1000")
             engine.close()
-        assert names(node) == ["EVAL", "EVALSHA"] * 2
+        assert received_commands(node) == ["EVAL", "EVALSHA"] * 2
 
 
 @pytest.mark.every_case
@@ -221,21 +231,21 @@ def test_script_is_first_sent_with_eval_on_each_connection(engine_of) -> None:
 )
 def test_a_user_who_may_not_run_the_script_can_release(engine_of, error_text) -> None:
     denied = error(error_text)
-    with ScriptedNode(answer=by_name(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
-        assert [ask(engine, RELEASE, TOKEN).deleted for _ in range(2)] == [1, 1]
-        assert names(node) == ["EVAL", "DELIFEQ", "DELIFEQ"]
+        assert [send_request(engine, RELEASE, TOKEN).deleted for _ in range(2)] == [1, 1]
+        assert received_commands(node) == ["EVAL", "DELIFEQ", "DELIFEQ"]
 
 
 def test_proxy_that_hangs_up_on_a_probe_is_not_probed_again(engine_of, clock) -> None:
-    with ScriptedNode(answer=by_name(DELIFEQ=hang_up(), DELEX=hang_up())) as node:
+    with ScriptedNode(answer=by_command(DELIFEQ=hang_up(), DELEX=hang_up())) as node:
         engine = engine_of(node.url)
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        eventually(lambda: said(ask(engine, RELEASE, TOKEN)) == [YES])
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
+        eventually(lambda: node_votes(send_request(engine, RELEASE, TOKEN)) == [YES])
         eventually(lambda: not engine.pending(TOKEN))
         clock(301)
-        assert said(ask(engine, RELEASE, TOKEN)) == [YES]
-        assert [name for name in names(node) if name.startswith("DEL")] == ["DELIFEQ"]
+        assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
+        assert [name for name in received_commands(node) if name.startswith("DEL")] == ["DELIFEQ"]
 
 
 def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -> None:
@@ -248,10 +258,10 @@ def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -
     ]
     with ScriptedNode(first, second) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
-        assert said(attempt(engine)) == [YES]
-        votes = ask(engine, RELEASE, TOKEN)
-        assert said(votes) == [FAULT]
-        eventually(lambda: "EVAL" in names(node))
+        assert node_votes(attempt(engine)) == [YES]
+        votes = send_request(engine, RELEASE, TOKEN)
+        assert node_votes(votes) == [FAULT]
+        eventually(lambda: "EVAL" in received_commands(node))
         eventually(lambda: not engine.pending(TOKEN))
         engine.close()
 
@@ -275,17 +285,17 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
         send(b":1\r\n"),
         expect_end(),
     ]
-    yes = by_name(SET=OK, TYPE=OK, DELIFEQ=b":1\r\n")
+    yes = by_command(SET=OK, TYPE=OK, DELIFEQ=b":1\r\n")
     with (
         ScriptedNode(answer=yes) as one,
         ScriptedNode(answer=yes) as two,
         ScriptedNode([expect("EXISTS"), send(b":0\r\n"), hang_up()], script) as slow,
     ):
         engine = warmed_up(engine_of(one.url, two.url, slow.url), command)
-        ask(engine, EXISTS, quorum=3)  # the next connection reaches a server with fewer commands
+        send_request(engine, EXISTS, quorum=3)  # the next connection reaches a server with fewer commands
         eventually(lambda: slow.peers and not slow.peers[0].open)
-        eventually(lambda: ask(engine, TYPE, quorum=3).verdict == GRANTED)
-        assert ask(engine, command, *args, limit=30).verdict == GRANTED
+        eventually(lambda: send_request(engine, TYPE, quorum=3).verdict == GRANTED)
+        assert send_request(engine, command, *args, limit=30).verdict == GRANTED
         late.set()
         assert fallback_sent.wait(5 * SLACK)
         engine.close()
@@ -296,14 +306,14 @@ def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
 
 def test_a_background_undo_uses_a_variant_that_needs_no_fallback(engine_of) -> None:
     """On a new connection only EVAL is sure to work. A native command is used once it has succeeded."""
-    with ScriptedNode(answer=by_name(SET=OK, DELIFEQ=b":0\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, DELIFEQ=b":0\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
         engine.undo(KEY, TOKEN)
         eventually(lambda: len(node.received()) == 2)
         assert node.received()[1].argv[0] == b"EVAL"
         assert node.received()[1].argv[2:] == (b"1", KEY, TOKEN)
-        ask(engine, RELEASE, TOKEN)
+        send_request(engine, RELEASE, TOKEN)
         engine.undo(KEY, TOKEN)
         eventually(lambda: len(node.received()) == 4)
         assert node.received()[3].name in ("EVAL", "DELIFEQ")
@@ -311,12 +321,12 @@ def test_a_background_undo_uses_a_variant_that_needs_no_fallback(engine_of) -> N
 
 def test_variant_proven_on_one_connection_is_not_assumed_on_the_next(engine_of) -> None:
     with ScriptedNode(
-        [expect("SET"), send(OK), expect("DELIFEQ"), send(b":0\r\n"), hang_up()], answer=by_name(SET=OK)
+        [expect("SET"), send(OK), expect("DELIFEQ"), send(b":0\r\n"), hang_up()], answer=by_command(SET=OK)
     ) as node:
         engine = warmed_up(engine_of(node.url), RELEASE)
         attempt(engine)
-        ask(engine, RELEASE, TOKEN)
-        eventually(lambda: said(attempt(engine)) == [YES] and len(node.peers) == 2)
+        send_request(engine, RELEASE, TOKEN)
+        eventually(lambda: node_votes(attempt(engine)) == [YES] and len(node.peers) == 2)
         engine.undo(KEY, TOKEN)
         discarded = eventually(
             lambda: [
@@ -337,9 +347,9 @@ def test_noperm_and_noscript_from_a_real_server_cause_a_fallback(
     raw(node, "ACL", "SETUSER", "scripts", "+set")
     try:
         engine = engine_of(node.url.replace("//", "//scripts:pw@"))
-        assert said(attempt(engine, b"key")) == [YES]
+        assert node_votes(attempt(engine, b"key")) == [YES]
         raw(node, "SCRIPT", "FLUSH")
-        votes = ask(engine, RELEASE, TOKEN, key=b"key")
-        assert (said(votes), votes.deleted) == ([YES], 1)
+        votes = send_request(engine, RELEASE, TOKEN, key=b"key")
+        assert (node_votes(votes), votes.deleted) == ([YES], 1)
     finally:
         raw(node, "ACL", "DELUSER", "scripts")

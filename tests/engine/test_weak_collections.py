@@ -13,7 +13,7 @@ import redbolt.asyncio
 from redbolt._engine import engine_for, event_loop
 from redbolt._engine.cluster import cluster_of
 from redbolt._waiting import queue
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 
 @pytest.fixture

@@ -16,11 +16,11 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import run, soon
-from tests.support.leases import DUE, LEASE
+from tests.support.event_loops import eventually_async, run
+from tests.support.leases import LEASE, RENEWAL_DUE
 
 # The node timeout is longer than DUE, so that moving the clock does not fail a request in flight.
-OPTIONS: dict[str, Any] = {"timeout": LEASE, "node_timeout": DUE + 5, "renew": True}
+OPTIONS: dict[str, Any] = {"timeout": LEASE, "node_timeout": RENEWAL_DUE + 5, "renew": True}
 
 
 def no_thread_is_left() -> bool:
@@ -66,7 +66,7 @@ def test_lost_leadership_is_reported_and_regained(engine_kind: str, valkey: Loca
     with redbolt.leader(valkey.url, "worker", changes.append, engine=engine_kind, **OPTIONS) as leader:
         assert leader.wait(5 * SLACK)
         raw(valkey, "SET", "worker", "somebody else")
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: changes == [True, False])
         assert not leader.leads
         raw(valkey, "DEL", "worker")
@@ -84,7 +84,7 @@ def test_leader_calls_the_on_lost_callback(engine_kind: str, valkey: LocalNode, 
     with redbolt.leader(valkey.url, "worker", engine=engine_kind, on_lost=on_lost, **OPTIONS) as leader:
         assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: reasons)
 
 
@@ -107,7 +107,7 @@ def test_leads_attribute_is_updated_before_on_change_is_called(engine_kind: str,
             valkey.url, "worker", lambda leads: seen.append((leads, leader.leads)), engine=engine_kind
         ) as leader:
             assert await leader.wait(5 * SLACK)
-            await soon(lambda: seen)
+            await eventually_async(lambda: seen)
         await redbolt.asyncio.close()
 
     run(main)
@@ -127,7 +127,7 @@ def test_election_continues_if_the_callback_calls_sys_exit(
     with redbolt.leader(valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS) as leader:
         assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: changes == [True, False, True])
 
 
@@ -153,8 +153,8 @@ def test_election_continues_if_the_callback_awaits_a_cancelled_task(
         ) as leader:
             assert await leader.wait(5 * SLACK)
             raw(valkey, "DEL", "worker")
-            clock(DUE)
-            await soon(lambda: changes == [True, False, True])
+            clock(RENEWAL_DUE)
+            await eventually_async(lambda: changes == [True, False, True])
         assert changes == [True, False, True, False]
         assert raw(valkey, "EXISTS", "worker") == 0
         await redbolt.asyncio.close()
@@ -234,7 +234,7 @@ def test_candidate_backs_off_after_a_failed_acquire(
         if leads:
             monkeypatch.setattr(redbolt.Lock, "acquire", failing_acquire)
             raw(valkey, "DEL", "worker")
-            clock(DUE)
+            clock(RENEWAL_DUE)
             eventually(lambda: candidates and not candidates[0].leads)
 
     monkeypatch.setattr("redbolt.election._ERROR_BACKOFF", 0.2)
@@ -277,8 +277,8 @@ def test_async_leader_reports_a_loss_and_another_candidate_takes_over(
                 assert not await second.wait(0.05)
                 assert repr(second) == "<Leader 'worker', does not lead>"
                 raw(valkey, "DEL", "worker")
-                clock(DUE)
-                await soon(lambda: changes[:2] == [True, False])
+                clock(RENEWAL_DUE)
+                await eventually_async(lambda: changes[:2] == [True, False])
                 await first.close()
                 assert await second.wait(5 * SLACK)
         assert not first.leads
@@ -322,7 +322,7 @@ def test_work_in_the_callback_is_stopped_by_a_loss_and_by_close(
     with redbolt.leader(valkey.url, "worker", work, engine=engine_kind, **OPTIONS) as leader:
         assert leader.wait(5 * SLACK)
         raw(valkey, "DEL", "worker")
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: len(changes) >= 5)
     assert changes == [True, False, "stopped with 0 key", False, True, False, "stopped with 1 key", False]
 
@@ -338,12 +338,12 @@ def test_loss_is_reported_both_during_and_after_a_slow_callback(
             changes.append(leads)
             if leads:
                 raw(valkey, "SET", "worker", "somebody else")
-                clock(DUE)
-                await soon(lambda: False in changes)
+                clock(RENEWAL_DUE)
+                await eventually_async(lambda: False in changes)
                 changes.append("started")
 
         async with redbolt.asyncio.leader(valkey.url, "worker", start, engine=engine_kind, **OPTIONS):
-            await soon(lambda: len(changes) == 4)
+            await eventually_async(lambda: len(changes) == 4)
         await redbolt.asyncio.close()
 
     run(main)

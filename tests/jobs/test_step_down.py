@@ -10,7 +10,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import awaited, run, soon
+from tests.support.event_loops import awaited, eventually_async, run
 
 TIMEOUT = 10 * SLACK
 
@@ -89,7 +89,7 @@ class TestOnEachBackend:
 
         async def scenario(add_candidate):
             candidates.append(await add_candidate(start))
-            await soon(lambda: changes)
+            await eventually_async(lambda: changes)
             assert await call((await add_candidate()).wait, TIMEOUT)
             assert changes == [True, False]
 
@@ -104,14 +104,14 @@ def test_step_down_keeps_the_lock_until_a_running_callback_returns(election, mod
 
     def work(leads):
         changes.append(leads)
-        return done.wait(TIMEOUT) if module is redbolt else soon(done.is_set)
+        return done.wait(TIMEOUT) if module is redbolt else eventually_async(done.is_set)
 
     async def scenario(add_candidate):
         leader = await add_candidate(work)
-        await soon(lambda: changes)
+        await eventually_async(lambda: changes)
         await call(leader.step_down)
         assert not leader.leads
-        await soon(lambda: changes == [True, False])
+        await eventually_async(lambda: changes == [True, False])
         assert await call(leader.lock.locked)
         done.set()
         assert await call((await add_candidate()).wait, TIMEOUT)
@@ -131,7 +131,7 @@ def test_close_does_not_interrupt_a_step_down(election):
             changes.append("returned")
 
         leader = await add_candidate(on_change)
-        await soon(lambda: False in changes)
+        await eventually_async(lambda: False in changes)
         asyncio.get_running_loop().call_soon(stopped.set)
         await leader.close()
         assert changes == [True, "returned", False, "returned"]
@@ -164,7 +164,7 @@ def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valke
             with pytest.raises(redbolt.SetupError):
                 await call(leader.wait, timeout)
         raw(valkey, "ACL", "SETUSER", user, "on", ">secret", "~*", "&*", "+@all")
-        await soon(lambda: leader._failure is None)
+        await eventually_async(lambda: leader._failure is None)
         assert not await call(leader.wait, 0)
         await call(first.close)
         assert await call(leader.wait, TIMEOUT)
@@ -187,7 +187,7 @@ def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, m
             leader = await add_candidate()
             with pytest.raises(OSError, match="too many open files"):
                 await call(leader.wait, TIMEOUT)
-        await soon(lambda: leader.leads)
+        await eventually_async(lambda: leader.leads)
         assert await call(leader.wait, TIMEOUT)
 
     election(scenario)

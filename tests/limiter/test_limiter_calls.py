@@ -7,7 +7,7 @@ import pytest
 import redbolt
 from redbolt import Admission, RateLimited, RateLimiter
 from redbolt.local import LocalNodes
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.bookings import book_ahead
 from tests.support.clients import raw
 
@@ -21,7 +21,7 @@ def new_limiter(actors, valkey):
     return make
 
 
-@each_way
+@each_api
 def test_a_grant_and_a_refusal_have_headers(new_limiter):
     limiter = new_limiter("9/day", "2/h")
     admission = limiter.acquire()
@@ -40,7 +40,7 @@ def test_a_grant_and_a_refusal_have_headers(new_limiter):
     assert 3500 < int(headers["Retry-After"]) == int(headers["X-RateLimit-Reset"]) <= 3600
 
 
-@each_way
+@each_api
 def test_quotas_are_booked_together_or_not_at_all(new_limiter, valkey):
     limiter = new_limiter("3/h", quotas={"tokens": ["100/h", "1k/day"], "images": (1, 3600)})
     assert limiter.acquire(uses={"tokens": 60, "images": 0})

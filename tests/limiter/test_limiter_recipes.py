@@ -11,7 +11,7 @@ import pytest
 
 import redbolt
 from tests.support.clients import SLACK, raw
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = pytest.mark.slow
 
@@ -72,7 +72,7 @@ def test_requests_pass_quickly_while_the_server_is_down(api, valkey, outage, cap
     assert api.statuses(responses) == {200: 25}
     assert not any("X-RateLimit-Remaining" in response.headers for response in responses)
     assert caplog.text.count("let through unchecked") == 25
-    with check_of_time():
+    with timing_check():
         assert seconds < 0.8 * SLACK
 
 
@@ -96,7 +96,7 @@ def test_workers_share_both_quotas_of_the_provider(batch, valkey, words, prompts
 
     assert answers == [[prompt.upper() for prompt in prompts] for prompts in batches]
     assert len(provider.served) == WORKERS * prompts_each
-    with check_of_time():  # a worker that is stalled for longer than the margin sends its request late
+    with timing_check():  # a worker that is stalled for longer than the margin sends its request late
         assert provider.refusals == 0
         three_windows = 3 * (batch.PERIOD + batch.MARGIN)
         assert provider.served[-1][0] - provider.served[0][0] < three_windows * SLACK

@@ -11,7 +11,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import RateLimited, RateLimiter
 from redbolt._base.clock import now_ns
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.bookings import book_ahead
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -39,7 +39,7 @@ def book(server_clock):
     return call
 
 
-@each_way
+@each_api
 def test_a_refusal_says_when_to_try_again_and_uses_up_nothing(new_limiter, valkey):
     limiter = new_limiter("3/h", "5/day")
     assert limiter.acquire(2)
@@ -56,7 +56,7 @@ def test_a_refusal_says_when_to_try_again_and_uses_up_nothing(new_limiter, valke
     assert 86_000 < raw(valkey, "TTL", "sms") <= 86_401
 
 
-@each_way
+@each_api
 def test_waiter_sleeps_until_its_booked_time_without_polling(new_limiter, valkey):
     limiter = new_limiter("1/100ms")
     started_ns = now_ns()
@@ -146,7 +146,7 @@ def test_limiter_decorates_sync_and_async_functions(valkey):
             limiter(5)
 
 
-@each_way
+@each_api
 def test_a_lost_reply_wastes_a_booking_at_most(new_limiter, valkey):
     with FaultProxy(valkey) as proxy:
         limiter = new_limiter("4/h", url=proxy.url, blocking=False)

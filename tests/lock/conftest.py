@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt.local import LocalNode, LocalNodes
+from tests.support.deployments import Deployment
 from tests.support.monitor import Monitor
-from tests.support.renewing import Witness, witnesses
-from tests.support.waiting import Deployment
+from tests.support.renewed_locks import ControlLock, control_locks
 
 
 @pytest.fixture
@@ -18,8 +18,8 @@ def monitor(valkey: LocalNode) -> Iterator[Monitor]:
 
 
 @pytest.fixture
-def control_lock(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
-    with witnesses(deployment) as make:
+def control_lock(deployment: Deployment) -> Iterator[Callable[..., ControlLock]]:
+    with control_locks(deployment) as make:
         yield make
 
 

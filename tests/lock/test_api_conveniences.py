@@ -10,11 +10,11 @@ import pytest
 import redbolt
 import redbolt.admin
 import redbolt.asyncio
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import raw
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     "kind", ["Lock", "RedLock", "ReentrantLock", "ReentrantRedLock", "FairLock", "FencedLock", "Semaphore"]
 )
@@ -88,7 +88,7 @@ def test_leader_uses_the_connect_prefix_but_not_its_timeout(valkey):
     assert asyncio.run(lead())
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("hour", [3600, timedelta(hours=1), "1h", "60 min", "PT1H", "3600"], ids=str)
 def test_duration_arguments_accept_numbers_timedeltas_and_strings(actors, valkey, hour):
     options = {"engine": actors.engine_kind, "node_timeout": "5s"}
@@ -123,7 +123,7 @@ def test_multi_lock_flattens_lists_and_removes_duplicate_names(api, url):
     assert [lock._server_key for lock in locks] == [b"a", b"b", b"c"]
 
 
-@each_way
+@each_api
 def test_a_locker_waits_for_blocking_timeout(actors, valkey):
     locker = actors.classes.Locker(valkey.url, engine=actors.engine_kind, node_timeout=5)
     raw(valkey, "SET", "a", "token")

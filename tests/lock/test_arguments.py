@@ -12,15 +12,15 @@ import redis
 import redbolt
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import Actors, each_way
-from tests.support.clients import PATIENT, eventually, raw
+from tests.support.actors import Actors, each_api
+from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
+from tests.support.deployments import LOCK_TYPES, Deployment
 from tests.support.monitor import Monitor
-from tests.support.renewing import all_answered
+from tests.support.renewed_locks import wait_for_all_nodes
 from tests.support.resp import OK, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import LOCK_TYPES, Deployment
+from tests.support.timing_checks import timing_check
 
 INVALID_DURATIONS: list[tuple[Any, type[Exception]]] = [
     (0, ValueError),
@@ -88,21 +88,23 @@ def idle_lock(engine_kind: str) -> Iterator[Lock]:
 
 @pytest.mark.parametrize(("name", "error"), INVALID_NAMES)
 def test_invalid_lock_name_is_rejected(
-    engine_kind: str, silent: ScriptedNode, name: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, name: Any, error: type[Exception]
 ) -> None:
-    assert "name" in error_message(error, Lock, silent.url, name, engine=engine_kind)
+    assert "name" in error_message(error, Lock, unused_node.url, name, engine=engine_kind)
     if name is not None:  # a RedLock may have no name (manager style)
-        assert "name" in error_message(error, RedLock, [silent.url], name, engine=engine_kind)
+        assert "name" in error_message(error, RedLock, [unused_node.url], name, engine=engine_kind)
 
 
 @pytest.mark.parametrize("option", ["timeout", "node_timeout"])
 @pytest.mark.parametrize(("value", "error"), INVALID_DURATIONS)
 def test_invalid_timeout_or_node_timeout_is_rejected(
-    engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in error_message(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
     assert option in error_message(
-        error, RedLock, [silent.url], "name", engine=engine_kind, **{option: value}
+        error, Lock, unused_node.url, "name", engine=engine_kind, **{option: value}
+    )
+    assert option in error_message(
+        error, RedLock, [unused_node.url], "name", engine=engine_kind, **{option: value}
     )
 
 
@@ -111,24 +113,30 @@ def test_invalid_timeout_or_node_timeout_is_rejected(
     ("value", "error"), [pair for pair in INVALID_DURATIONS if pair[0] != 0 or pair[0] is False]
 )
 def test_invalid_sleep_or_blocking_timeout_is_rejected(
-    engine_kind: str, silent: ScriptedNode, option: str, value: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, option: str, value: Any, error: type[Exception]
 ) -> None:
-    assert option in error_message(error, Lock, silent.url, "name", engine=engine_kind, **{option: value})
-    lock = Lock(silent.url, "name", engine=engine_kind)
+    assert option in error_message(
+        error, Lock, unused_node.url, "name", engine=engine_kind, **{option: value}
+    )
+    lock = Lock(unused_node.url, "name", engine=engine_kind)
     assert option in error_message(error, lock.acquire, **{option: value})
 
 
 @pytest.mark.parametrize("timeout", [0.001, 0.002, 1e-9])
 def test_a_timeout_that_leaves_no_validity_is_rejected(
-    engine_kind: str, silent: ScriptedNode, timeout: float
+    engine_kind: str, unused_node: ScriptedNode, timeout: float
 ) -> None:
-    assert "no validity" in error_message(ValueError, Lock, silent.url, "name", timeout, engine=engine_kind)
+    assert "no validity" in error_message(
+        ValueError, Lock, unused_node.url, "name", timeout, engine=engine_kind
+    )
 
 
-def test_a_drift_factor_that_leaves_no_validity_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
-    RedLock([silent.url], "name", 0.021, clock_drift_factor=0.9, engine=engine_kind)
+def test_a_drift_factor_that_leaves_no_validity_is_rejected(
+    engine_kind: str, unused_node: ScriptedNode
+) -> None:
+    RedLock([unused_node.url], "name", 0.021, clock_drift_factor=0.9, engine=engine_kind)
     text = error_message(
-        ValueError, RedLock, [silent.url], "name", 0.020, clock_drift_factor=0.9, engine=engine_kind
+        ValueError, RedLock, [unused_node.url], "name", 0.020, clock_drift_factor=0.9, engine=engine_kind
     )
     assert "no validity" in text
 
@@ -152,10 +160,10 @@ def test_a_drift_factor_that_leaves_no_validity_is_rejected(engine_kind: str, si
     ],
 )
 def test_invalid_constructor_option_is_rejected(
-    silent: ScriptedNode, options: dict[str, Any], error: type[Exception]
+    unused_node: ScriptedNode, options: dict[str, Any], error: type[Exception]
 ) -> None:
-    error_message(error, Lock, silent.url, "name", **options)
-    error_message(error, RedLock, [silent.url], "name", **options)
+    error_message(error, Lock, unused_node.url, "name", **options)
+    error_message(error, RedLock, [unused_node.url], "name", **options)
 
 
 @pytest.mark.parametrize(
@@ -171,9 +179,9 @@ def test_invalid_constructor_option_is_rejected(
     ],
 )
 def test_quorum_below_a_majority_or_above_the_node_count_is_rejected(
-    engine_kind: str, silent: ScriptedNode, quorum: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, quorum: Any, error: type[Exception]
 ) -> None:
-    urls = [f"redis://127.0.0.1:{port}" for port in range(1, 5)] + [silent.url]
+    urls = [f"redis://127.0.0.1:{port}" for port in range(1, 5)] + [unused_node.url]
     assert "quorum" in error_message(error, RedLock, urls, "name", quorum=quorum, engine=engine_kind)
 
 
@@ -185,10 +193,10 @@ def test_default_and_minimum_quorum_is_more_than_half_of_the_nodes(
     assert f"{majority} (a majority)" in error_message(
         ValueError, RedLock, urls, "name", quorum=majority - 1, engine=engine_kind
     )
-    RedLock(urls, "name", quorum=majority, engine=engine_kind, node_timeout=PATIENT)
+    RedLock(urls, "name", quorum=majority, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
     cause = "the server is unavailable" if nodes == 1 else f"needs {majority}"
     with pytest.raises(NodesUnavailable, match=cause):  # nothing listens on these ports
-        RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT).acquire(blocking=False)
+        RedLock(urls, "name", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT).acquire(blocking=False)
 
 
 @pytest.mark.parametrize(
@@ -203,10 +211,10 @@ def test_default_and_minimum_quorum_is_more_than_half_of_the_nodes(
     ],
 )
 def test_invalid_drift_factor_is_rejected(
-    engine_kind: str, silent: ScriptedNode, factor: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, factor: Any, error: type[Exception]
 ) -> None:
     assert "drift_factor" in error_message(
-        error, RedLock, [silent.url], "name", clock_drift_factor=factor, engine=engine_kind
+        error, RedLock, [unused_node.url], "name", clock_drift_factor=factor, engine=engine_kind
     )
 
 
@@ -236,9 +244,9 @@ def test_redlock_rejects_an_empty_node_list(engine_kind: str) -> None:
     ],
 )
 def test_redlock_rejects_the_same_server_listed_twice(
-    engine_kind: str, silent: ScriptedNode, one: str, other: str
+    engine_kind: str, unused_node: ScriptedNode, one: str, other: str
 ) -> None:
-    text = error_message(ValueError, RedLock, [one, silent.url, other], "name", engine=engine_kind)
+    text = error_message(ValueError, RedLock, [one, unused_node.url, other], "name", engine=engine_kind)
     assert "the same server is listed twice" in text
     assert "two" not in text.replace("twice", "")  # the password is not shown
     clients = [redis.Redis.from_url(one), redbolt.Node.from_url(other)]
@@ -247,13 +255,15 @@ def test_redlock_rejects_the_same_server_listed_twice(
     )
 
 
-def test_redlock_rejects_a_single_node_instead_of_a_sequence(engine_kind: str, silent: ScriptedNode) -> None:
+def test_redlock_rejects_a_single_node_instead_of_a_sequence(
+    engine_kind: str, unused_node: ScriptedNode
+) -> None:
     one: Any
     for one in (
-        silent.url,
-        silent.url.encode(),
-        redbolt.Node.from_url(silent.url),
-        redis.Redis.from_url(silent.url),
+        unused_node.url,
+        unused_node.url.encode(),
+        redbolt.Node.from_url(unused_node.url),
+        redis.Redis.from_url(unused_node.url),
     ):
         assert "sequence" in error_message(TypeError, RedLock, one, "name", engine=engine_kind)
     error_message(TypeError, RedLock, 5, "name", engine=engine_kind)
@@ -261,9 +271,9 @@ def test_redlock_rejects_a_single_node_instead_of_a_sequence(engine_kind: str, s
 
 
 def test_sequence_or_other_type_instead_of_a_node_raises_type_error(
-    engine_kind: str, silent: ScriptedNode
+    engine_kind: str, unused_node: ScriptedNode
 ) -> None:
-    for not_a_node in ([silent.url], (silent.url,), None, 6379, silent.url.encode()):
+    for not_a_node in ([unused_node.url], (unused_node.url,), None, 6379, unused_node.url.encode()):
         error_message(TypeError, Lock, not_a_node, "name", engine=engine_kind)
         error_message(TypeError, RedLock, [not_a_node], "name", engine=engine_kind)
 
@@ -284,17 +294,19 @@ def test_sequence_or_other_type_instead_of_a_node_raises_type_error(
     ],
 )
 def test_acquire_rejects_an_invalid_token(
-    engine_kind: str, silent: ScriptedNode, token: Any, error: type[Exception]
+    engine_kind: str, unused_node: ScriptedNode, token: Any, error: type[Exception]
 ) -> None:
-    lock = Lock(silent.url, "name", engine=engine_kind)
+    lock = Lock(unused_node.url, "name", engine=engine_kind)
     assert "token" in error_message(error, lock.acquire, token=token)
     assert not lock.held
 
 
 @pytest.mark.parametrize("blocking", [1, 0, "no", 0.5])
-def test_acquire_rejects_non_boolean_blocking(engine_kind: str, silent: ScriptedNode, blocking: Any) -> None:
+def test_acquire_rejects_non_boolean_blocking(
+    engine_kind: str, unused_node: ScriptedNode, blocking: Any
+) -> None:
     assert "blocking" in error_message(
-        TypeError, Lock(silent.url, "name", engine=engine_kind).acquire, blocking=blocking
+        TypeError, Lock(unused_node.url, "name", engine=engine_kind).acquire, blocking=blocking
     )
 
 
@@ -327,7 +339,7 @@ INVALID_CALLS: list[tuple[Callable[[Any], object], type[Exception]]] = [
 ]
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_invalid_call_sends_nothing_and_leaves_the_lease_unchanged(
     engine_kind: str, valkeys: LocalNodes, actors: Actors, lock_type: str
@@ -335,7 +347,7 @@ def test_invalid_call_sends_nothing_and_leaves_the_lease_unchanged(
     with Deployment(lock_type, engine_kind, list(valkeys), classes=actors.classes) as deployment:
         free = deployment.lock("free")
         with deployment.lock(timeout=60) as held:
-            all_answered(held)
+            wait_for_all_nodes(held)
             until_ns = held.lease.valid_until_ns
             with Monitor(deployment.servers[0]) as monitor:
                 for call, error in INVALID_CALLS:
@@ -422,7 +434,7 @@ def test_a_key_of_another_type_counts_as_locked_and_is_not_changed(
                 with lock:
                     pytest.fail("this block must not run")
             assert not lock.held
-            with check_of_time():
+            with timing_check():
                 assert f"holds a {key_type}" in str(caught.value)
         assert [raw(node, "DUMP", "name") for node in nodes] == before
         assert [raw(node, "PTTL", "name") for node in nodes] == [-1] * 5
@@ -444,7 +456,7 @@ def test_key_replaced_by_another_type_raises_lock_lost_and_is_not_changed(
 
     for make in (
         lambda: Lock(urls[0], "name", engine=engine_kind),
-        lambda: RedLock(urls, "name", engine=engine_kind, node_timeout=PATIENT),
+        lambda: RedLock(urls, "name", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT),
     ):
         for operation in (Lock.release, Lock.reacquire, lambda lock: lock.extend(1)):
             lock = acquire_then_replace_key(make())

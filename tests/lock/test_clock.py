@@ -12,12 +12,12 @@ import redbolt
 from redbolt._base import clock as _clock
 from redbolt._base.clock import now_ns
 from redbolt._redis.quorum import FAULT, GRANTED
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.requests import InBackground, attempt, by_name, causes, said
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.requests import InBackground, attempt, by_command, causes, node_votes
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import ignore_rest
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 AdvanceClock = Callable[[float], None]
 HOUR = 3600.0
@@ -26,7 +26,7 @@ SCHEDULING_DELAY = 0.15 * SLACK
 
 
 def test_both_engines_read_the_clock_of_the_library(engine_of, clock: AdvanceClock) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         for jump in (0.0, HOUR, 100 * HOUR, NEAR_CLOCK_MAX):
             clock(jump)
@@ -101,9 +101,9 @@ def test_clock_jump_times_out_a_pending_request(engine_of, clock: AdvanceClock) 
         started = time.monotonic()
         clock(HOUR * SLACK + 1)
         votes = waiting.result()
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 0.1 * SLACK + SCHEDULING_DELAY
-        assert said(votes) == [FAULT]
+        assert node_votes(votes) == [FAULT]
         assert causes(votes)[0].startswith("no answer within")
         engine.close()
 
@@ -115,7 +115,7 @@ def test_a_resumed_node_is_used_again_with_a_large_clock_value(
 ) -> None:
     clock(base)
     lock = redbolt.RedLock(
-        [node.url for node in valkeys], "name", timeout=10, engine=engine_kind, node_timeout=PATIENT
+        [node.url for node in valkeys], "name", timeout=10, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT
     )
     valkeys[0].pause()
     for _ in range(3):

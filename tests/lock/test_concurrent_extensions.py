@@ -19,7 +19,7 @@ from redbolt._operations import extend as extending
 from redbolt._operations import write_order
 from redbolt.compat.redis_py import Lock as CompatLock
 from redbolt.lease import Lease, State
-from tests.support.all_nodes import ask_all
+from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.signals import Interrupted, interrupt
 
@@ -88,7 +88,7 @@ def test_five_concurrent_extensions_all_add_their_time(make, urls, valkeys, time
         before = lock.lease.left()
         assert run_concurrently(*[lambda: lock.extend(100)] * 5) == [True] * 5
         assert before + 480 < lock.lease.left() < before + 501
-        ttls = sorted(ask_all(list(valkeys)[: len(urls)], "PTTL", NAME))
+        ttls = sorted(run_on_all(list(valkeys)[: len(urls)], "PTTL", NAME))
         assert ttls[len(ttls) // 2] > (before + 480) * 1000
 
 
@@ -179,7 +179,7 @@ def test_extension_does_not_delete_the_token_once_a_release_has_begun(valkey, pr
     extension = background.submit(lock.extend, 100)
     wait_for_ttl_above(valkey, 100)
     assert lease.begin_release()  # a releasing thread is paused before it sends its delete
-    proxy.heal()
+    proxy.clear_faults()
     assert type(extension.exception(TIMEOUT)) is LockNotOwned
     eventually(lambda: not lease._engine.pending(lease.value))
     lease._cancel_release()
@@ -204,7 +204,7 @@ def test_a_release_during_an_extension_does_not_hand_off(valkey, proxy, engine_k
     wait_for_ttl_above(valkey, 100)
     release = background.submit(lock.release)
     eventually(lambda: raw(valkey, "GET", NAME) != lease.value)
-    proxy.heal()
+    proxy.clear_faults()
     release.result(TIMEOUT)
     assert type(extension.exception(TIMEOUT)) is LockNotOwned
     assert waiter.result(TIMEOUT)
@@ -231,7 +231,7 @@ def test_the_second_of_two_releases_raises_lock_not_owned(valkey, proxy, engine_
     # This caller has looked up the lease just before the first release removed it from the lock.
     second = background.submit(lock._lock_steps.release_lease, lock, lease)
     eventually(second.running)
-    proxy.heal()
+    proxy.clear_faults()
     first.result(TIMEOUT)
     assert type(second.exception(TIMEOUT)) is LockNotOwned
     assert lock.lease is None
@@ -251,7 +251,7 @@ def test_a_resume_waits_for_an_extension_by_the_previous_holder(valkey, proxy, e
 
     resumed = background.submit(resume)
     eventually(lambda: writer_count() == 2 or resumed.done())
-    proxy.heal()
+    proxy.clear_faults()
     assert extension.result(TIMEOUT)
     resumed.result(TIMEOUT)
 
@@ -273,7 +273,7 @@ def test_interrupted_extension_unblocks_the_next_extension(valkey, proxy, engine
         proxy.hold("down")
         with pytest.raises(Interrupted):
             call_with_signal(interrupt, lambda: lock.extend(100), start_next)
-        proxy.heal()
+        proxy.clear_faults()
         assert waiting[0].result(TIMEOUT)
         wait_for_ttl_above(valkey, 1000)
 
@@ -282,7 +282,7 @@ def test_extend_in_a_signal_handler_does_not_wait_for_the_interrupted_extension(
     lock = shared_lock(proxy.url, engine_kind, node_timeout=6 * TIMEOUT)
 
     def handler(number, frame):
-        proxy.heal()
+        proxy.clear_faults()
         with pytest.raises(NodesUnavailable):
             lock.extend(20, replace_ttl=True)
 
@@ -319,7 +319,7 @@ def test_cancelled_extensions_unblock_the_next_extension(valkey, proxy, engine_k
             await asyncio.to_thread(wait_for_ttl_above, valkey, 100)
             waiting.cancel()
             sent.cancel()
-            proxy.heal()
+            proxy.clear_faults()
             assert await asyncio.wait_for(last, TIMEOUT)
             assert raw(valkey, "PTTL", NAME) > 1_000_000
 
@@ -336,7 +336,7 @@ def test_extension_is_retried_after_a_cancelled_extension_on_another_loop(valkey
             sent.cancel()
             other = asyncio.create_task(asyncio.to_thread(lambda: asyncio.run(lock.extend(1000))))
             await asyncio.to_thread(wait_for_ttl_above, valkey, 1000)
-            proxy.heal()
+            proxy.clear_faults()
             assert await asyncio.wait_for(other, TIMEOUT)
 
     asyncio.run(main())
@@ -424,7 +424,7 @@ def test_a_forked_child_does_not_wait_for_an_extension_of_its_parent(valkey, pro
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)
-            proxy.heal()
+            proxy.clear_faults()
         assert extension.result(TIMEOUT)
 
 

@@ -25,11 +25,11 @@ from redbolt import (
     SetupError,
 )
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import PATIENT, SLACK, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, raw
 from tests.support.resp import NIL, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake, hang_up
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 SCHEDULING_DELAY = 0.15 * SLACK
 LEAF_ERRORS = (LockLost, LockTimeout, NodesUnavailable, ReleaseUnconfirmed, SetupError)
@@ -152,7 +152,9 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
 
 
 def test_locked_and_owned_raise_an_error_without_a_quorum(engine_kind: str, valkeys: LocalNodes) -> None:
-    lock = RedLock([node.url for node in valkeys], "name", 10, engine=engine_kind, node_timeout=PATIENT)
+    lock = RedLock(
+        [node.url for node in valkeys], "name", 10, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT
+    )
     lock.acquire()
     for node in list(valkeys)[:4]:
         node.kill()
@@ -205,7 +207,7 @@ def test_a_permission_error_is_raised_without_a_retry(engine_kind: str) -> None:
         started = time.monotonic()
         with pytest.raises(SetupError):
             Lock(node.url, "name", engine=engine_kind).acquire()
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < SCHEDULING_DELAY
         assert len(node.received("SET")) == 1
 
@@ -213,7 +215,10 @@ def test_a_permission_error_is_raised_without_a_retry(engine_kind: str) -> None:
 def test_misconfigured_minority_does_not_raise_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
     with ScriptedNode(answer=lambda argv: handshake(argv) or error("NOPERM no")) as node:
         lock = RedLock(
-            [node.url, valkeys[0].url, valkeys[1].url], "name", engine=engine_kind, node_timeout=PATIENT
+            [node.url, valkeys[0].url, valkeys[1].url],
+            "name",
+            engine=engine_kind,
+            node_timeout=LONG_NODE_TIMEOUT,
         )
         assert lock.acquire() is True
         lock.release()

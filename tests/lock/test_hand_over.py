@@ -13,23 +13,23 @@ import pytest
 import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.lease import Lease
-from tests.support.actors import Actors, each_way
-from tests.support.all_nodes import ask_all
+from tests.support.actors import Actors, each_api
+from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.renewing import (
-    LIMIT,
-    Witness,
-    age,
-    count,
-    is_young,
+from tests.support.deployments import NAME, Deployment
+from tests.support.renewed_locks import (
+    NODE_TIMEOUT,
+    ControlLock,
+    has_full_ttl,
+    key_ttls_ms,
     lease_of,
-    lives,
-    once_more,
-    renewed,
+    make_renewed_lock,
+    renewal_count,
+    shorten_ttl,
+    wait_for_renewal,
 )
 from tests.support.requests import InBackground
-from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, tokens_on
-from tests.support.waiting import NAME, Deployment
+from tests.support.waiters import AnyLock, Holder, Waiters, assert_no_keys_left, tokens_on
 
 
 def acquire_and_hand_over(actors: Actors, lock: AnyLock) -> Lease:
@@ -66,40 +66,40 @@ def test_lease_can_be_handed_over_between_a_task_and_a_thread(
     async_lock.adopt(lease)
     if timeout is None:
         clock(10.1)
-        once_more(lease, 1)
+        wait_for_renewal(lease, 1)
     async_lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
     sync_lock.acquire()
     async_lock.adopt(lease_of(sync_lock).hand_over())
     assert async_lock.held
     async_lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_adopter_inherits_the_hold_count(reentrant_deployment: Deployment, actors) -> None:
     def work() -> Lease:
-        first = renewed(reentrant_deployment)
+        first = make_renewed_lock(reentrant_deployment)
         first.acquire()
         return acquire_and_hand_over(actors, first)
 
     lease = InBackground(work).result()
-    lock = renewed(reentrant_deployment)
+    lock = make_renewed_lock(reentrant_deployment)
     lock.adopt(lease)
     assert lock.acquire()
     for held in (3, 2, 1):
         assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {lease.token: b"%d" % held}
         lock.release()
-    nothing_left(reentrant_deployment.servers)
+    assert_no_keys_left(reentrant_deployment.servers)
 
 
 @pytest.mark.slow
 def test_only_one_of_two_concurrent_adopters_gets_the_lease(deployment: Deployment, actors) -> None:
     for _ in range(20):
-        lease = acquire_and_hand_over(actors, renewed(deployment))
+        lease = acquire_and_hand_over(actors, make_renewed_lock(deployment))
         barrier = threading.Barrier(2)
 
         def work(lease: Lease = lease, barrier: threading.Barrier = barrier) -> bool:
-            lock = renewed(deployment)
+            lock = make_renewed_lock(deployment)
             barrier.wait()
             try:
                 lock.adopt(lease)
@@ -114,32 +114,32 @@ def test_only_one_of_two_concurrent_adopters_gets_the_lease(deployment: Deployme
         eventually(lambda barrier=barrier: barrier.n_waiting == 1 or barrier.broken)  # type: ignore[misc]
         barrier.wait()
         assert sorted(thread.result() for thread in threads) == [False, True]
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
 
 
-@each_way
+@each_api
 def test_adopt_rejects_a_lease_that_is_not_offered_foreign_or_lost(
     deployment: Deployment, actors, clock
 ) -> None:
-    lock = renewed(deployment)
+    lock = make_renewed_lock(deployment)
     lock.acquire()
     with pytest.raises(LockError, match="was not handed over"):
-        renewed(deployment).adopt(lease_of(lock))
+        make_renewed_lock(deployment).adopt(lease_of(lock))
     with pytest.raises(LockNotOwned, match="cannot hand over"):
         InBackground(partial(actors.do, lease_of(lock).hand_over)).result()
     lock.release()
     lease = acquire_and_hand_over(actors, lock)
     with pytest.raises(ValueError, match="does not belong to lock"):
-        renewed(deployment, name="another").adopt(lease)
+        make_renewed_lock(deployment, name="another").adopt(lease)
     other: AnyLock = redbolt.Lock(deployment.urls[0], NAME, engine=deployment.engine_kind)
     if deployment.lock_type == "ReentrantLock":
         with pytest.raises(ValueError, match="does not belong to lock"):
             other.adopt(lease)
     lock.adopt(lease)
     with pytest.raises(LockError, match="was not handed over"):
-        InBackground(lambda: renewed(deployment).adopt(lease)).result()
+        InBackground(lambda: make_renewed_lock(deployment).adopt(lease)).result()
     actors.do(lease.hand_over)
-    ask_all(deployment.servers, "DEL", NAME)
+    run_on_all(deployment.servers, "DEL", NAME)
     clock(10.1)
     assert actors.do(lambda: lease.lost.wait(5 * SLACK))
     with pytest.raises(LockLost, match="its token is gone"):
@@ -151,13 +151,13 @@ def test_adopt_rejects_a_lease_that_is_not_offered_foreign_or_lost(
         lock.adopt(lease)
 
 
-@each_way
+@each_api
 def test_adopt_raises_if_the_caller_already_holds_the_lock(deployment: Deployment, actors, clock) -> None:
-    first, second = renewed(deployment), renewed(deployment)
+    first, second = make_renewed_lock(deployment), make_renewed_lock(deployment)
     lease = acquire_and_hand_over(actors, first)
     clock(25)
-    eventually(lambda: count(lease) == 1)
-    ask_all(deployment.servers, "DEL", NAME)
+    eventually(lambda: renewal_count(lease) == 1)
+    run_on_all(deployment.servers, "DEL", NAME)
     second.acquire()
     with pytest.raises(LockError, match="this caller already holds"):
         second.adopt(lease)
@@ -165,32 +165,32 @@ def test_adopt_raises_if_the_caller_already_holds_the_lock(deployment: Deploymen
 
 
 def test_unadopted_lease_is_not_renewed_after_garbage_collection(
-    deployment: Deployment, actors, control_lock: Callable[[], Witness], clock
+    deployment: Deployment, actors, control_lock: Callable[[], ControlLock], clock
 ) -> None:
-    lease: Lease | None = acquire_and_hand_over(actors, renewed(deployment))
-    age(deployment)
+    lease: Lease | None = acquire_and_hand_over(actors, make_renewed_lock(deployment))
+    shorten_ttl(deployment)
     del lease
     gc.collect()
     second = control_lock()
     clock(10.6)
-    second.sees_a_renewal()
-    assert max(lives(deployment)) <= 12_000
+    second.wait_until_renewed()
+    assert max(key_ttls_ms(deployment)) <= 12_000
 
 
-@each_way
+@each_api
 def test_adopted_lease_is_not_renewed_after_its_adopter_exits(
     deployment: Deployment, actors, control_lock, clock
 ) -> None:
-    lock = renewed(deployment)
+    lock = make_renewed_lock(deployment)
     lease = acquire_and_hand_over(actors, lock)
     InBackground(lambda: lock.adopt(lease)).result()
-    age(deployment)
+    shorten_ttl(deployment)
     second = control_lock()
     for _ in range(2):
         clock(10.6)
-        second.sees_a_renewal()
-    assert count(lease) == 0
-    assert max(lives(deployment)) <= 12_000
+        second.wait_until_renewed()
+    assert renewal_count(lease) == 0
+    assert max(key_ttls_ms(deployment)) <= 12_000
 
 
 @pytest.mark.parametrize("has_on_lost", [True, False])
@@ -199,23 +199,23 @@ def test_fixed_lease_is_renewed_after_adoption_by_a_renewing_lock(
 ) -> None:
     """The remaining validity decides when the lease is renewed, not the lease length of the new lock."""
     options: dict[str, Any] = {"on_lost": print} if has_on_lost else {}
-    lease = acquire_and_hand_over(actors, deployment.lock(timeout=12, node_timeout=LIMIT, **options))
-    age(deployment, ttl_ms=11_000)
-    lock = renewed(deployment)
+    lease = acquire_and_hand_over(actors, deployment.lock(timeout=12, node_timeout=NODE_TIMEOUT, **options))
+    shorten_ttl(deployment, ttl_ms=11_000)
+    lock = make_renewed_lock(deployment)
     lock.adopt(lease)
-    once_more(lease, 1)  # at once, because less than two thirds of a lease are left
-    eventually(lambda: is_young(deployment))
+    wait_for_renewal(lease, 1)  # at once, because less than two thirds of a lease are left
+    eventually(lambda: has_full_ttl(deployment))
     assert lock.left() > 29
-    age(deployment)
+    shorten_ttl(deployment)
     clock(10.1)
-    once_more(lease, 2)
+    wait_for_renewal(lease, 2)
     lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_adopted_lease_uses_the_adopters_max_hold(deployment: Deployment, actors, clock) -> None:
-    lease = acquire_and_hand_over(actors, renewed(deployment))
-    lock = renewed(deployment, 5, max_hold=10)
+    lease = acquire_and_hand_over(actors, make_renewed_lock(deployment))
+    lock = make_renewed_lock(deployment, 5, max_hold=10)
     lock.adopt(lease)
     assert 9 < lock.left() <= 10
     clock(10)
@@ -223,23 +223,23 @@ def test_adopted_lease_uses_the_adopters_max_hold(deployment: Deployment, actors
     eventually(lambda: lock.lost.reason == "it was held for as long as max_hold permits")
     with pytest.raises(LockLost):
         lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_adopted_stale_lease_is_not_handed_off_to_a_waiter(deployment: Deployment, actors) -> None:
     """The key was deleted before the adoption, and another caller now holds the lock."""
-    lease = acquire_and_hand_over(actors, renewed(deployment))
-    ask_all(deployment.servers, "DEL", NAME)
+    lease = acquire_and_hand_over(actors, make_renewed_lock(deployment))
+    run_on_all(deployment.servers, "DEL", NAME)
     holder, lock, waiters = (
-        Holder(renewed(deployment)),
-        renewed(deployment),
-        Waiters(lambda: renewed(deployment)),
+        Holder(make_renewed_lock(deployment)),
+        make_renewed_lock(deployment),
+        Waiters(lambda: make_renewed_lock(deployment)),
     )
     lock.adopt(lease)
     waiters.join(0)
     with pytest.raises(LockLost):
         lock.release()
     assert waiters.served == []
-    holder.let_go().result()
+    holder.start_release().result()
     assert waiters.end() == [True]
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)

@@ -51,7 +51,7 @@ def test_signal_handler_can_release_during_an_extension(valkey, kind):
     outcomes = []
 
     def handler(number, frame):
-        proxy.heal()
+        proxy.clear_faults()
         lock.release()
         outcomes.append(raw(valkey, "EXISTS", "name"))
 

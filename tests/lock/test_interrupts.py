@@ -26,12 +26,12 @@ from redbolt import LockNotOwned
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import observe
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.leases import settled
+from tests.support.leases import wait_for_replies
 from tests.support.programs import finish, program
-from tests.support.programs.places import lock_on
+from tests.support.programs.lock_factories import lock_on
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def run_scenario(scenario: str, **arguments: Any) -> dict[str, Any]:
@@ -82,7 +82,7 @@ def test_signal_at_a_random_moment_ends_acquire_promptly_and_leaves_no_token(
     assert safety_violations(result) == []
     left = [raw(node, "GET", key) for node in nodes for key in raw(node, "KEYS", "*")]
     assert set(left) <= ({b"somebody else's"} if contended else set())
-    with check_of_time():
+    with timing_check():
         assert result["wrong"] == []
         assert result["worst"] < 0.1 * SLACK
         assert result["inside"] > times / 10  # enough interrupts came during a call
@@ -97,7 +97,7 @@ def test_signal_at_a_random_moment_of_release_leaves_a_consistent_state(
     urls = [node.url for node in valkeys][:count]
     result = run_scenario("interrupt_releases", urls=urls, engine_kind=engine_kind, times=150, span=span)
     assert safety_violations(result) == []
-    with check_of_time():
+    with timing_check():
         assert result["wrong"] == []
         assert result["worst"] < 0.1 * SLACK
         assert result["inside"] > 10
@@ -133,7 +133,7 @@ def test_raising_signal_handler_ends_a_waiting_acquire(
     for node in nodes:
         assert raw(node, "GET", "name") == b"somebody else's"
         assert raw(node, "DBSIZE") == 1
-    with check_of_time():
+    with timing_check():
         assert answered_after < 0.1 * SLACK
         assert ended_after < 1 * SLACK
 
@@ -149,7 +149,7 @@ def test_returning_signal_handler_does_not_affect_the_blocking_timeout(
     )
     assert result["granted"] is False
     assert result["took"] >= 0.2
-    with check_of_time():
+    with timing_check():
         assert result["took"] < 0.2 + 0.15 * SLACK
         assert result["count"] > 50
 
@@ -373,7 +373,7 @@ def test_extend_interrupted_at_any_instruction_never_overstates_validity(
 
     lock = held_lock("name")  # its lease must outlast all the interrupts that come before an extend is sent
     for at in interrupt_points(lambda: held_lock("first"), lambda lock: lock.extend(300, replace_ttl=True)):
-        settled(lock._lock_engine, lock.lease.value)  # an extend fails behind an unanswered write
+        wait_for_replies(lock._lock_engine, lock.lease.value)  # an extend fails behind an unanswered write
         run_with_interrupt(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
         assert lock.held
         assert lock.owned()

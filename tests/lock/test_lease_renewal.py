@@ -31,60 +31,67 @@ from redbolt._redis.commands import (
 )
 from redbolt.lease import Lease
 from tests.lock.test_interrupts import Interrupt, interrupt_points
-from tests.support.actors import each_way, each_way_and_loop
+from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import E
+from tests.support.deployments import (
+    FOREIGN_OWNER,
+    LOCK_TYPES,
+    NAME,
+    Deployment,
+    release_with_retry,
+    stable_count,
+)
+from tests.support.faults import TOLERANCE
 from tests.support.monitor import Monitor
-from tests.support.renewing import (
-    LIMIT,
-    Witness,
-    age,
-    all_answered,
-    count,
-    is_young,
+from tests.support.renewed_locks import (
+    NODE_TIMEOUT,
+    ControlLock,
+    has_full_ttl,
+    key_ttls_ms,
     lease_of,
-    lives,
-    once_more,
-    renewed,
+    make_renewed_lock,
+    renewal_count,
+    shorten_ttl,
+    wait_for_all_nodes,
+    wait_for_renewal,
 )
 from tests.support.requests import InBackground
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import Late, check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import TimingFailure, timing_check
 from tests.support.waiters import (
     AnyLock,
+    HeldSection,
     Holder,
-    Stay,
     Waiters,
     _scripts,
-    nothing_left,
+    assert_no_keys_left,
     tokens_on,
-    writes,
+    write_commands,
 )
-from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Deployment, let_go, settled
 
 # ---- which leases are renewed, and how ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_default_lease_is_renewed_after_a_third_of_its_length(deployment: Deployment, clock) -> None:
-    with deployment.lock(timeout=None, node_timeout=LIMIT) as lock:  # type: ignore[arg-type]
+    with deployment.lock(timeout=None, node_timeout=NODE_TIMEOUT) as lock:  # type: ignore[arg-type]
         assert lease_of(lock).length_ms == 30_000
         for number in range(1, 5):
-            age(deployment)
+            shorten_ttl(deployment)
             clock(8)
-            assert settled(lambda: count(lock)) == number - 1
+            assert stable_count(lambda: renewal_count(lock)) == number - 1
             clock(2.1)
-            once_more(lock, number)
-            eventually(lambda: is_young(deployment))
+            wait_for_renewal(lock, number)
+            eventually(lambda: has_full_ttl(deployment))
             assert 29 - SLACK < lock.left() < 30
             assert lock.held
             assert not lock.lost.is_set()
         assert lock.owned()
         assert InBackground(lambda: lock.acquire(blocking=False)).result() is False
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     ("timeout", "renew", "is_renewed"),
     [(None, None, True), (None, True, True), (None, False, False)]
@@ -92,37 +99,37 @@ def test_default_lease_is_renewed_after_a_third_of_its_length(deployment: Deploy
 )
 def test_lease_is_renewed_only_without_timeout_unless_renew_is_set(
     deployment: Deployment,
-    control_lock: Callable[[], Witness],
+    control_lock: Callable[[], ControlLock],
     clock,
     timeout: float,
     renew: bool,
     is_renewed: bool,
 ) -> None:
     """A lock with a timeout has a fixed lease, unless `renew` says otherwise."""
-    with deployment.lock(timeout=timeout, renew=renew, node_timeout=LIMIT) as lock:
-        age(deployment)
+    with deployment.lock(timeout=timeout, renew=renew, node_timeout=NODE_TIMEOUT) as lock:
+        shorten_ttl(deployment)
         second = control_lock()
         clock(10.6)
-        second.sees_a_renewal()
+        second.wait_until_renewed()
         if is_renewed:
-            once_more(lock, 1)
-            eventually(lambda: is_young(deployment))
+            wait_for_renewal(lock, 1)
+            eventually(lambda: has_full_ttl(deployment))
             assert lock.left() > 29 - SLACK
         else:
-            assert max(lives(deployment)) <= 12_000
+            assert max(key_ttls_ms(deployment)) <= 12_000
             assert lease_of(lock).renewal is None
             assert lock.left() < 20
 
 
 def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deployment, clock) -> None:
     """A lease that adds up its extensions drifts after one delay (rueidis 923)."""
-    with renewed(deployment, 15) as lock:
+    with make_renewed_lock(deployment, 15) as lock:
         for number, delay in enumerate([5.1, 9, 5.1, 5.1, 7, 5.1], 1):
-            age(deployment, ttl_ms=5000)
+            shorten_ttl(deployment, ttl_ms=5000)
             before = now_ns() + int(delay * 1e9)
             clock(delay)
-            once_more(lock, number)
-            eventually(lambda: is_young(deployment, lease=15))
+            wait_for_renewal(lock, number)
+            eventually(lambda: has_full_ttl(deployment, lease=15))
             assert before <= lease_of(lock).started_ns <= now_ns()
             assert lease_of(lock).length_ms == 15_000
             assert 13.5 < lock.left() < 15
@@ -130,13 +137,15 @@ def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deploym
 
 def test_renewal_sends_only_the_extend_command(deployment: Deployment, clock) -> None:
     """A renewal must not run the release script (sherlock 66)."""
-    with renewed(deployment) as lock:
+    with make_renewed_lock(deployment) as lock:
         token = lease_of(lock).token
-        all_answered(lock)
+        wait_for_all_nodes(lock)
         with Monitor(deployment.servers[0]) as monitor:
             clock(10.1)
-            once_more(lock, 1)
-            command_names = {command_name(argv) for argv in writes(monitor.seen()) if token.decode() in argv}
+            wait_for_renewal(lock, 1)
+            command_names = {
+                command_name(argv) for argv in write_commands(monitor.seen()) if token.decode() in argv
+            }
         assert command_names == {
             (REENTRANT_RENEW if deployment.lock_type == "ReentrantLock" else EXTEND).name
         }
@@ -144,21 +153,21 @@ def test_renewal_sends_only_the_extend_command(deployment: Deployment, clock) ->
 
 
 def test_lease_with_a_custom_token_is_renewed(deployment: Deployment, clock) -> None:
-    lock = renewed(deployment)
-    mine = f"{OWNER}mine"
+    lock = make_renewed_lock(deployment)
+    mine = f"{FOREIGN_OWNER}mine"
     assert lock.acquire(token=mine)
-    age(deployment)
+    shorten_ttl(deployment)
     clock(10.1)
-    once_more(lock, 1)
-    eventually(lambda: is_young(deployment))
+    wait_for_renewal(lock, 1)
+    eventually(lambda: has_full_ttl(deployment))
     assert set(tokens_on(deployment.servers)) == {mine.encode()}
     lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_renewal_keeps_the_hold_count_of_a_reentrant_lock(reentrant_deployment: Deployment, clock) -> None:
     """A renewal keeps the hold count, and each change of the count starts a full lease."""
-    lock, other = renewed(reentrant_deployment), renewed(reentrant_deployment)
+    lock, other = make_renewed_lock(reentrant_deployment), make_renewed_lock(reentrant_deployment)
     lock.acquire()
     token = lease_of(lock).token
     for held in (2, 3):
@@ -167,14 +176,14 @@ def test_renewal_keeps_the_hold_count_of_a_reentrant_lock(reentrant_deployment: 
         assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
         assert lock.left() > 29
     for number, held in enumerate((3, 2, 1), 1):
-        age(reentrant_deployment)
+        shorten_ttl(reentrant_deployment)
         clock(10.1)
-        once_more(lock, number)
-        assert is_young(reentrant_deployment)
+        wait_for_renewal(lock, number)
+        assert has_full_ttl(reentrant_deployment)
         assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {token: b"%d" % held}
         assert other.hold_count == held  # type: ignore[union-attr]
         lock.release()
-    nothing_left(reentrant_deployment.servers)
+    assert_no_keys_left(reentrant_deployment.servers)
 
 
 @pytest.mark.slow
@@ -185,7 +194,7 @@ def test_server_hold_count_stays_correct_during_concurrent_renewals(reentrant_de
     deadline = time.monotonic() + 30 * SLACK
     while steps < 150 or renewals < 30:
         assert time.monotonic() < deadline
-        lock = renewed(reentrant_deployment, 0.1)
+        lock = make_renewed_lock(reentrant_deployment, 0.1)
         lock.acquire()
         lease = lease_of(lock)
         try:
@@ -200,13 +209,13 @@ def test_server_hold_count_stays_correct_during_concurrent_renewals(reentrant_de
                     break  # the machine stalled for longer than a lease
                 if server_counts != {lease.token: b"%d" % lease.count}:
                     errors.append((server_counts, lease.count))
-            renewals += count(lease)
+            renewals += renewal_count(lease)
             while lock.lease is not None:
                 lock.release()
         except LockLost:
             assert lock.lease is None
     assert not errors
-    nothing_left(reentrant_deployment.servers)
+    assert_no_keys_left(reentrant_deployment.servers)
 
 
 # ---- arguments ----
@@ -244,31 +253,31 @@ def test_invalid_renewal_options_are_rejected_before_anything_is_sent(
 # ---- held for too long ----
 
 
-@each_way
+@each_api
 def test_renewal_stops_and_reports_a_loss_at_max_hold(deployment: Deployment, clock) -> None:
     losses: list[tuple[Lease, str, int]] = []
-    lock = renewed(
+    lock = make_renewed_lock(
         deployment, 12, max_hold=24, on_lost=lambda lease, reason: losses.append((lease, reason, now_ns()))
     )
     lock.acquire()
     acquired_ns = now_ns()
-    all_answered(lock)
+    wait_for_all_nodes(lock)
     lease = lease_of(lock)
     for number in (1, 2):
         clock(5)
-        once_more(lock, number)
+        wait_for_renewal(lock, number)
     assert lock.left() > 11 - SLACK
     clock(5)
-    once_more(lock, 3)
-    assert max(lives(deployment)) <= 24_000 - 15_000 + 200
+    wait_for_renewal(lock, 3)
+    assert max(key_ttls_ms(deployment)) <= 24_000 - 15_000 + 200
     assert lock.left() <= 9
     until = lease.valid_until_ns
     with Monitor(deployment.servers[0]) as monitor:
-        clock(8.2 - min(1.0, LIMIT - 1))
+        clock(8.2 - min(1.0, NODE_TIMEOUT - 1))
         assert lock.lost.wait(5 * SLACK)
         eventually(lambda: losses, what="it is told")
-        assert settled(lambda: len(writes(monitor.seen()))) == 0
-    assert count(lease) == 3
+        assert stable_count(lambda: len(write_commands(monitor.seen()))) == 0
+    assert renewal_count(lease) == 3
     assert until <= acquired_ns + 24e9
     assert [one[:2] for one in losses] == [(lease, "it was held for as long as max_hold permits")]
     assert losses[0][2] < until
@@ -277,32 +286,32 @@ def test_renewal_stops_and_reports_a_loss_at_max_hold(deployment: Deployment, cl
     assert lock.left() == 0
     with pytest.raises(LockLost, match="held for as long as max_hold permits"):
         lock.release()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.timing
 def test_stuck_holders_key_expires_at_max_hold(deployment: Deployment) -> None:
     """The key is gone from the servers when `max_hold` is over, although the holder does not release it."""
-    stuck = renewed(deployment, 0.4, max_hold=1.0)
+    stuck = make_renewed_lock(deployment, 0.4, max_hold=1.0)
     started = time.monotonic()
     stuck.acquire()
     token = lease_of(stuck).token
-    with check_of_time():
+    with timing_check():
         assert stuck.lost.wait(5 * SLACK)
-        assert time.monotonic() - started < 1.0 + E
+        assert time.monotonic() - started < 1.0 + TOLERANCE
         eventually(lambda: token not in tokens_on(deployment.servers), 1)
-        assert time.monotonic() - started < 1.1 + 2 * E
+        assert time.monotonic() - started < 1.1 + 2 * TOLERANCE
         assert deployment.lock().acquire(blocking_timeout=2 * SLACK)
 
 
 def test_max_hold_restarts_for_the_next_holder(deployment: Deployment, clock) -> None:
-    waiters, section = Waiters(lambda: renewed(deployment, 12, max_hold=24)), Stay()
-    holder = Holder(renewed(deployment, 12, max_hold=24))
+    waiters, section = Waiters(lambda: make_renewed_lock(deployment, 12, max_hold=24)), HeldSection()
+    holder = Holder(make_renewed_lock(deployment, 12, max_hold=24))
     waiters.join(0, inside=section)
     for number in (1, 2, 3):
         clock(5)
-        once_more(holder.lease, number)
-    holder.let_go().result()
+        wait_for_renewal(holder.lease, number)
+    holder.start_release().result()
     lease = section.inside()
     for _ in range(2):  # at 20 and 25 s; the first holder's max_hold would end at 24 s
         clock(5)
@@ -310,31 +319,34 @@ def test_max_hold_restarts_for_the_next_holder(deployment: Deployment, clock) ->
     assert lease.held
     section.leave()
     waiters.end()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- handoff to the next waiter ----
 
 
-@each_way
+@each_api
 def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment: Deployment, clock) -> None:
     """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
     losses: list[str] = []
-    waiters, section = Waiters(lambda: renewed(deployment, on_lost=lambda *_: losses.append("heir"))), Stay()
-    holder = Holder(renewed(deployment))
+    waiters, section = (
+        Waiters(lambda: make_renewed_lock(deployment, on_lost=lambda *_: losses.append("heir"))),
+        HeldSection(),
+    )
+    holder = Holder(make_renewed_lock(deployment))
     waiters.join(0, inside=section)
     eventually(lambda: tokens_on(deployment.servers) == [holder.token] * len(deployment.servers))
-    waiters.listens()
+    waiters.wait_until_listening()
     old = holder.lease
-    holder.let_go().result()
+    holder.start_release().result()
     lease = section.inside()
     eventually(lambda: set(tokens_on(deployment.servers)) == {lease.value})
     assert (old.held, old.ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
-    age(deployment)
+    shorten_ttl(deployment)
     clock(10.1)
-    once_more(lease, 1)
-    eventually(lambda: is_young(deployment))
+    wait_for_renewal(lease, 1)
+    eventually(lambda: has_full_ttl(deployment))
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
@@ -350,10 +362,10 @@ def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment:
 
 def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(deployment: Deployment, clock) -> None:
     losses: list[str] = []
-    waiters, section = Waiters(lambda: renewed(deployment)), Stay()
-    holder = Holder(renewed(deployment, on_lost=lambda *_: losses.append("the one before")))
+    waiters, section = Waiters(lambda: make_renewed_lock(deployment)), HeldSection()
+    holder = Holder(make_renewed_lock(deployment, on_lost=lambda *_: losses.append("the one before")))
     waiters.join(0, inside=section)
-    holder.let_go().result()
+    holder.start_release().result()
     lease = section.inside()
     for server in deployment.servers:
         raw(server, "DEL", NAME)
@@ -362,7 +374,7 @@ def test_a_loss_after_a_handoff_is_not_reported_to_the_previous_holder(deploymen
     section.leave()
     with pytest.raises(LockLost):
         waiters.end()
-    assert settled(lambda: len(losses)) == 0
+    assert stable_count(lambda: len(losses)) == 0
 
 
 @pytest.mark.timing
@@ -372,85 +384,85 @@ def test_lease_uses_the_new_holders_renewal_options_after_a_hand_off(
 ) -> None:
     """If the two locks ask for different leases, a compare-and-set replaces the token."""
     makers: dict[str, Callable[[], AnyLock]] = {
-        "renewed": lambda: renewed(deployment),
-        "fixed": lambda: deployment.lock(timeout=20, node_timeout=LIMIT),
-        "shorter": lambda: renewed(deployment, 15),
+        "renewed": lambda: make_renewed_lock(deployment),
+        "fixed": lambda: deployment.lock(timeout=20, node_timeout=NODE_TIMEOUT),
+        "shorter": lambda: make_renewed_lock(deployment, 15),
     }
     waiter_kind = "fixed" if holder_kind == "renewed" else "renewed"
-    waiters, section = Waiters(makers[waiter_kind]), Stay()
+    waiters, section = Waiters(makers[waiter_kind]), HeldSection()
     holder = Holder(makers[holder_kind]())
     waiters.join(0, inside=section)
-    holder.let_go().result()
+    holder.start_release().result()
     lease = section.inside()
     assert lease.token != holder.token
-    with check_of_time():
-        assert lease.left() > (19 if waiter_kind == "fixed" else 29) - E
+    with timing_check():
+        assert lease.left() > (19 if waiter_kind == "fixed" else 29) - TOLERANCE
     eventually(lambda: tokens_on(deployment.servers) == [lease.token] * len(deployment.servers))
-    second = Witness(deployment)
-    age(deployment)
+    second = ControlLock(deployment)
+    shorten_ttl(deployment)
     clock(10.6)
-    second.sees_a_renewal()
+    second.wait_until_renewed()
     if waiter_kind == "renewed":
-        once_more(lease, 1)
-        eventually(lambda: is_young(deployment))
+        wait_for_renewal(lease, 1)
+        eventually(lambda: has_full_ttl(deployment))
     else:
         assert lease.renewal is None
-        assert max(lives(deployment)) <= 12_000
+        assert max(key_ttls_ms(deployment)) <= 12_000
     assert holder.lease.ended
     section.leave()
     waiters.end()
     second.close()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_hand_off_resets_an_extended_lease_to_the_normal_length(deployment: Deployment) -> None:
     """Otherwise a dead next holder would block others for the extended time, despite its ``max_hold``."""
-    waiters, section = Waiters(lambda: renewed(deployment, max_hold=30)), Stay()
-    lock = renewed(deployment)
+    waiters, section = Waiters(lambda: make_renewed_lock(deployment, max_hold=30)), HeldSection()
+    lock = make_renewed_lock(deployment)
     lock.acquire()
     lock.extend(1000)
     waiters.join(0, inside=section)
     lock.release()
     assert section.inside().left() < 30
-    assert sorted(lives(deployment))[len(deployment.servers) // 2] <= 30_000
+    assert sorted(key_ttls_ms(deployment))[len(deployment.servers) // 2] <= 30_000
     section.leave()
     waiters.end()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_stale_lease_is_not_handed_off_while_another_thread_holds_the_lock(deployment: Deployment) -> None:
     """Somebody frees the lock, and another thread acquires it. The first holder does not know that yet when
     it releases the lock: the next waiter must not hold it beside the second holder.
     """
-    first = Holder(renewed(deployment))
+    first = Holder(make_renewed_lock(deployment))
     for server in deployment.servers:
         raw(server, "DEL", NAME)
-    second = Holder(renewed(deployment))
-    waiters, section = Waiters(lambda: renewed(deployment)), Stay()
+    second = Holder(make_renewed_lock(deployment))
+    waiters, section = Waiters(lambda: make_renewed_lock(deployment)), HeldSection()
     waiters.join(0, inside=section)
     with pytest.raises(LockLost):
-        first.let_go().result()
+        first.start_release().result()
     assert waiters.served == []
     assert second.lock.locked()
-    second.let_go().result()
+    second.start_release().result()
     section.inside()
     section.leave()
     assert waiters.end() == [True]
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 def test_waiter_acquires_a_lock_whose_key_was_deleted_externally(deployment: Deployment) -> None:
     """The waiter does not wait for the holder in its own process, which has not noticed the loss yet."""
-    holder, waiters = Holder(renewed(deployment)), Waiters(lambda: renewed(deployment))
+    holder, waiters = Holder(make_renewed_lock(deployment)), Waiters(lambda: make_renewed_lock(deployment))
     thread = waiters.join(0)
-    waiters.listens()
+    waiters.wait_until_listening()
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     eventually(lambda: not thread.is_alive(), 5)
     with pytest.raises(LockLost):
-        holder.let_go().result()
+        holder.start_release().result()
     assert waiters.end() == [True]
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- a release while a renewal is under way ----
@@ -499,7 +511,7 @@ def late_writes(
     retired: set[str] = set()
     late = []
     for at, argv in log:
-        if argv[0] not in ("SET", "EVAL", "EVALSHA", "DELIFEQ", "DELEX") or not writes([argv]):
+        if argv[0] not in ("SET", "EVAL", "EVALSHA", "DELIFEQ", "DELEX") or not write_commands([argv]):
             continue
         written, ended = written_and_retired_tokens(argv)
         if written & retired:
@@ -533,20 +545,20 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
         try:
             for at in range(rounds):
                 length = random.uniform(0.06, 0.2)
-                lock = renewed(
+                lock = make_renewed_lock(
                     deployment,
                     length,
                     name=f"name {number // 3 * 3 + number % 3 // 2}",
                     node_timeout=0.05 * SLACK,
                 )
                 if not lock.acquire(blocking_timeout=20 * SLACK):
-                    raise Late(f"{number} was not served in round {at}")
+                    raise TimingFailure(f"{number} was not served in round {at}")
                 lease = lease_of(lock)
                 time.sleep(random.uniform(0, length * random.choice((0.3, 0.5, 1.2))))
                 renewals[number] += 0 if lease.renewal is None else lease.renewal.renewed
                 released[lease.token.decode()] = time.time()
                 with suppress(LockLost):  # caused by `keep_deleting` or a stall beyond the lease
-                    let_go(lock)
+                    release_with_retry(lock)
                 done[number] += 1
         except BaseException as error:
             errors.append(error)
@@ -564,25 +576,27 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
             worker.join()
         stop.set()
         workers[-1].join()
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
         time.sleep(0.25)  # longer than a lease, so that a wrong renewal is seen
         logs = [monitor.log() for monitor in monitors]
 
     for log in logs:
         assert late_writes(log, released) == []
     assert [
-        error for error in errors if not isinstance(error, (Late, NodesUnavailable, ReleaseUnconfirmed))
+        error
+        for error in errors
+        if not isinstance(error, (TimingFailure, NodesUnavailable, ReleaseUnconfirmed))
     ] == []
 
-    with check_of_time():
+    with timing_check():
         assert not errors
         assert done == [rounds] * threads
         assert sum(renewals) > threads * rounds / 10
         for log in logs:
-            seen = writes([argv for _, argv in log])
+            seen = write_commands([argv for _, argv in log])
             command_names = {command_name(argv) for argv in seen if argv[0] in ("SET", "EVAL", "EVALSHA")}
             assert command_names & {EXTEND.name, REENTRANT_RENEW.name}
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- acquisitions that are interrupted ----
@@ -596,9 +610,9 @@ def test_interrupted_acquire_is_never_renewed(deployment: Deployment, clock) -> 
     errors: list[KeyboardInterrupt] = []
     referenced_locks: list[AnyLock] = []
     for number, at in enumerate(
-        interrupt_points(lambda: renewed(deployment, name="first"), redbolt.Lock.acquire)
+        interrupt_points(lambda: make_renewed_lock(deployment, name="first"), redbolt.Lock.acquire)
     ):  # type: ignore[arg-type,return-value]
-        lock = renewed(deployment, name=f"name {number}")
+        lock = make_renewed_lock(deployment, name=f"name {number}")
         try:
             with Interrupt(at):
                 lock.acquire()
@@ -609,16 +623,16 @@ def test_interrupted_acquire_is_never_renewed(deployment: Deployment, clock) -> 
         else:
             lock.release()
     assert len(errors) > 1
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
     assert_only_control_lock_is_renewed(deployment, clock)
 
 
 def assert_only_control_lock_is_renewed(deployment: Deployment, clock: Callable[[float], None]) -> None:
-    control_lock = Witness(deployment)
+    control_lock = ControlLock(deployment)
     with Monitor(deployment.servers[0]) as monitor:
         clock(10.6)
-        control_lock.sees_a_renewal()
-        keys = {argv[1] for argv in writes(monitor.seen()) if argv[0] == "SET"}
+        control_lock.wait_until_renewed()
+        keys = {argv[1] for argv in write_commands(monitor.seen()) if argv[0] == "SET"}
     assert keys == {"witness"}
     control_lock.close()
 
@@ -626,19 +640,19 @@ def assert_only_control_lock_is_renewed(deployment: Deployment, clock: Callable[
 # ---- holders that are gone ----
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("how", ["dropped", "in a cycle", "another of the name"])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_garbage_collected_lock_is_not_renewed(
-    deployment: Deployment, control_lock: Callable[[], Witness], clock, how: str, thread_local: bool
+    deployment: Deployment, control_lock: Callable[[], ControlLock], clock, how: str, thread_local: bool
 ) -> None:
     """No thread may renew an unreferenced lock forever (python-redis-lock 33)."""
     if deployment.lock_type == "ReentrantLock":
         pytest.skip("a ReentrantLock's lease belongs to the thread, so it outlives the lock object")
-    lock: Any = renewed(deployment, thread_local=thread_local)
-    other = renewed(deployment, thread_local=thread_local) if how == "another of the name" else None
+    lock: Any = make_renewed_lock(deployment, thread_local=thread_local)
+    other = make_renewed_lock(deployment, thread_local=thread_local) if how == "another of the name" else None
     lock.acquire()
-    age(deployment)
+    shorten_ttl(deployment)
     if how == "in a cycle":
         lock._itself = [lock]
         del lock
@@ -647,8 +661,8 @@ def test_garbage_collected_lock_is_not_renewed(
         del lock
     second = control_lock()
     clock(10.6)
-    second.sees_a_renewal()
-    assert max(lives(deployment)) <= 12_000
+    second.wait_until_renewed()
+    assert max(key_ttls_ms(deployment)) <= 12_000
     if other is not None:
         assert not other.held
         assert not other.acquire(blocking=False)
@@ -658,24 +672,24 @@ def test_a_reentrant_lock_stays_held_after_its_object_is_garbage_collected(
     reentrant_deployment: Deployment, clock
 ) -> None:
     """As in Redisson, the thread holds the lock, and any lock object of that name can release it."""
-    renewed(reentrant_deployment).acquire()
+    make_renewed_lock(reentrant_deployment).acquire()
     gc.collect()
-    age(reentrant_deployment)
+    shorten_ttl(reentrant_deployment)
     clock(10.6)
-    lock = renewed(reentrant_deployment)
-    once_more(lock, 1)
-    assert is_young(reentrant_deployment)
+    lock = make_renewed_lock(reentrant_deployment)
+    wait_for_renewal(lock, 1)
+    assert has_full_ttl(reentrant_deployment)
     lock.release()
-    nothing_left(reentrant_deployment.servers)
+    assert_no_keys_left(reentrant_deployment.servers)
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("is_referenced", [True, False])
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_thread_exit_stops_renewal_only_for_a_thread_local_lock(
     deployment: Deployment,
     actors,
-    control_lock: Callable[[], Witness],
+    control_lock: Callable[[], ControlLock],
     clock,
     is_referenced: bool,
     thread_local: bool,
@@ -683,28 +697,28 @@ def test_thread_exit_stops_renewal_only_for_a_thread_local_lock(
     """A reference to the lease does not matter. Without `thread_local`, the lock object owns the lease."""
     if deployment.lock_type == "ReentrantLock" and not thread_local:
         return
-    lock = renewed(deployment, thread_local=thread_local)
+    lock = make_renewed_lock(deployment, thread_local=thread_local)
 
     def work() -> Lease | None:
         lock.acquire()
         return lease_of(lock) if is_referenced else None
 
     lease = InBackground(work).result()
-    age(deployment)
+    shorten_ttl(deployment)
     second = control_lock()
     clock(10.6)
-    second.sees_a_renewal()
+    second.wait_until_renewed()
     if thread_local:
-        assert max(lives(deployment)) <= 12_000
+        assert max(key_ttls_ms(deployment)) <= 12_000
         if lease is not None:
-            assert count(lease) == 0
+            assert renewal_count(lease) == 0
             assert 0 < lease.left() < 20
             waiting = InBackground(lambda: actors.do(lease.lost.wait))
             clock(20)
             assert waiting.result() is True
             assert lease.lost.reason == "it ran out"
     else:
-        eventually(lambda: is_young(deployment))
+        eventually(lambda: has_full_ttl(deployment))
         lock.release()
         eventually(lambda: tokens_on(deployment.servers) == [None] * len(deployment.servers), 1)
 
@@ -716,12 +730,12 @@ def test_thread_exit_stops_renewal_only_for_a_thread_local_lock(
 @pytest.mark.slow
 def test_lease_of_a_cpu_bound_holder_is_renewed(deployment: Deployment) -> None:
     """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
-    with check_of_time(LockLost), renewed(deployment, 0.4 * SLACK) as lock:
+    with timing_check(LockLost), make_renewed_lock(deployment, 0.4 * SLACK) as lock:
         lease = lease_of(lock)
         deadline = time.monotonic() + 1.2 * SLACK
         while time.monotonic() < deadline:
             sum(range(10_000))
         assert lock.held
-        assert count(lease) >= 4
+        assert renewal_count(lease) >= 4
         eventually(lambda: set(tokens_on(deployment.servers)) == {lease.token})
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)

@@ -6,8 +6,8 @@ import pytest
 
 import redbolt
 from redbolt import LockLost
-from tests.support.actors import each_way
-from tests.support.clients import PATIENT, eventually, raw
+from tests.support.actors import each_api
+from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 
 OVERRUN = r"held for [\d.]+ s, with a timeout of 40 s: pass renew=True"
 
@@ -16,7 +16,7 @@ def logged_losses(caplog):
     return [record.getMessage() for record in caplog.records if record.name == "redbolt.lost"]
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
 @pytest.mark.parametrize("call", ["release", "reacquire"])
 def test_loss_message_says_that_the_holder_exceeded_its_timeout(
@@ -41,7 +41,7 @@ def test_loss_message_says_that_the_holder_exceeded_its_timeout(
 def test_loss_message_blames_the_timeout_only_for_an_expired_fixed_lease(
     valkey, engine_kind, clock, caplog, style, seconds, renew
 ):
-    options = {"renew": renew, "engine": engine_kind, "node_timeout": PATIENT}
+    options = {"renew": renew, "engine": engine_kind, "node_timeout": LONG_NODE_TIMEOUT}
     lock, other = (redbolt.Lock(valkey.url, name, 40, **options) for name in ("name", "other"))
     block = {"block": lock, "transaction": lock.transaction("data"), "multi": redbolt.MultiLock(lock, other)}
 
@@ -59,7 +59,7 @@ def test_loss_message_blames_the_timeout_only_for_an_expired_fixed_lease(
 
 
 def test_loss_reported_only_through_on_lost_is_also_logged(valkey, caplog):
-    lock = redbolt.Lock(valkey.url, "name", 40, on_lost=lambda *_: None, node_timeout=PATIENT)
+    lock = redbolt.Lock(valkey.url, "name", 40, on_lost=lambda *_: None, node_timeout=LONG_NODE_TIMEOUT)
     assert lock.acquire()
     lock.lease.shorten(1)
     eventually(lambda: logged_losses(caplog) == ["LockLost: lock 'name' was lost: it ran out"])

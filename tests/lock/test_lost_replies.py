@@ -12,7 +12,7 @@ import pytest
 from redbolt import LockError, LockLost
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
-from tests.support.clients import BRIEF, PATIENT, SLACK, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, SHORT_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
@@ -30,7 +30,7 @@ class ProxiedServers:
         self._actors = self._stack.enter_context(closing(Actors(api, engine_kind)))
 
     def lock(self, **options: Any) -> Any:
-        options = {"node_timeout": BRIEF, "thread_local": False, "sleep": 0.02, **options}
+        options = {"node_timeout": SHORT_NODE_TIMEOUT, "thread_local": False, "sleep": 0.02, **options}
         return self._actors.lock_on([proxy.url for proxy in self.proxies], NAME, 20, **options)
 
     def replies(self) -> int:
@@ -44,7 +44,7 @@ class ProxiedServers:
 
     def restore_network(self) -> None:
         for proxy in self.proxies:
-            proxy.heal()
+            proxy.clear_faults()
 
     def tokens(self) -> set[bytes]:
         return {raw(node, "GET", NAME) for node in self.nodes} - {None}
@@ -59,7 +59,7 @@ def servers(
 ) -> Iterator[ProxiedServers]:
     servers = ProxiedServers(nodes, request.param, engine_kind, api)
     try:
-        with servers.lock(node_timeout=PATIENT):
+        with servers.lock(node_timeout=LONG_NODE_TIMEOUT):
             pass
         yield servers
     finally:

@@ -32,15 +32,15 @@ from redbolt import (
 )
 from redbolt._base.clock import now_ns
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.deployments import command_calls, release_with_retry
 from tests.support.programs import expect, finish, program
 from tests.support.proxy import FaultProxy
-from tests.support.renewing import lease_of
+from tests.support.renewed_locks import lease_of
 from tests.support.resp import OK, error, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake, reset
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import calls, let_go
+from tests.support.timing_checks import timing_check
 
 SCHEDULING_DELAY = 0.15 * SLACK
 
@@ -96,7 +96,7 @@ def test_delayed_release_does_not_free_the_next_holders_lock(
     theirs = client_b()
     theirs.acquire()
     assert node_proxy.bytes_up == before
-    node_proxy.heal()
+    node_proxy.clear_faults()
     with pytest.raises(LockLost):
         releasing.result(5 * SLACK)
     assert raw(node, "GET", "name") == lease_of(theirs).token
@@ -137,7 +137,7 @@ def test_extend_does_not_lengthen_another_clients_lease(
     if late:
         clock(1)  # the lease also expires in the client
     client_b(5).acquire()
-    node_proxy.heal()
+    node_proxy.clear_faults()
     with pytest.raises(LockLost):
         mine.extend(60)
     assert not mine.held
@@ -184,14 +184,14 @@ def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, c
                 worker.send_signal(signal.SIGKILL)
                 worker.wait()
             assert watcher.pttl("name") != -1
-    with check_of_time():
+    with timing_check():
         assert client_b().acquire(sleep=0.01, blocking_timeout=0.3 + SCHEDULING_DELAY) is True
 
 
 # redis/redis-py 370
 @pytest.mark.timing
 def test_subsecond_lease_is_not_rounded_to_whole_seconds(node: LocalNode, client_a: LockFactory) -> None:
-    with check_of_time(LockLost), client_a(0.7) as lock:
+    with timing_check(LockLost), client_a(0.7) as lock:
         acquired_ms = raw(node, "PTTL", "name")
         left = lock.left()
         lock.extend(0.7, replace_ttl=True)
@@ -199,7 +199,7 @@ def test_subsecond_lease_is_not_rounded_to_whole_seconds(node: LocalNode, client
 
     assert max(acquired_ms, extended_ms) <= 700
     assert left <= 0.7 - 0.007 - 0.002
-    with check_of_time():
+    with timing_check():
         assert min(acquired_ms, extended_ms) > 690 - 1000 * SCHEDULING_DELAY
         assert left > 0.6
 
@@ -233,10 +233,10 @@ def test_drift_allowance_is_subtracted_from_the_validity(engine_kind: str, nodes
         left, elapsed = lock.left(), time.monotonic() - started
         assert elapsed >= 0.1
         assert left <= 10 - 0.1 - 0.002 - 0.1
-        with check_of_time():
+        with timing_check():
             assert left > 10 - 0.102 - elapsed - SCHEDULING_DELAY
         for node_proxy in proxies:
-            node_proxy.heal()
+            node_proxy.clear_faults()
         lock.release()
     finally:
         redbolt.close()
@@ -249,7 +249,11 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
     engine_kind: str, nodes: LocalNodes, node_proxy: FaultProxy
 ) -> None:
     lock = RedLock(
-        [node_proxy.url, nodes[1].url, nodes[2].url], "name", 10, engine=engine_kind, node_timeout=PATIENT
+        [node_proxy.url, nodes[1].url, nodes[2].url],
+        "name",
+        10,
+        engine=engine_kind,
+        node_timeout=LONG_NODE_TIMEOUT,
     )
     with lock:
         pass
@@ -267,7 +271,9 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
 def test_acquire_succeeds_with_one_of_three_nodes_unreachable(engine_kind: str, nodes: LocalNodes) -> None:
     three = list(nodes)[:3]
     three[0].kill()
-    lock = RedLock([node.url for node in three], "name", 10, engine=engine_kind, node_timeout=PATIENT)
+    lock = RedLock(
+        [node.url for node in three], "name", 10, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT
+    )
     assert lock.acquire(blocking=False) is True
     assert lock.held
     lock.release()
@@ -289,7 +295,7 @@ def test_acquire_does_not_wait_for_the_timeout_of_one_failed_node(
     with lock:
         pass
     if how == "swallow":
-        node_proxy.swallow()
+        node_proxy.blackhole()
     else:
         getattr(nodes[0], how)()
     took = []
@@ -300,7 +306,7 @@ def test_acquire_does_not_wait_for_the_timeout_of_one_failed_node(
         took.append(time.monotonic() - started)
     if how == "pause":
         nodes[0].resume()
-    with check_of_time():
+    with timing_check():
         assert sorted(took)[50] < 0.02 * SLACK
         assert sum(took) < 0.5 + 100 * 0.01 * SLACK
 
@@ -453,7 +459,7 @@ def test_a_lock_held_at_program_exit_causes_no_error_output(
         started = time.monotonic()
         stderr = worker.stderr.read()
         assert worker.wait() == code
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 1 * SLACK
     if "KeyError" in end:
         assert stderr.endswith("KeyError: 'the program itself'\n")
@@ -511,7 +517,7 @@ def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
     url_lists = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
-        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind, node_timeout=PATIENT)
+        mine = RedLock(urls, "name", 0.2, sleep=0.01, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
         while time.monotonic() < (end if len(spans) > 5 else latest_end):
             requested_ns = now_ns()
             if not mine.acquire(blocking_timeout=5 * SLACK):
@@ -527,7 +533,7 @@ def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
             if started < until:  # false if the thread has stalled for the whole lease
                 spans.append((started, min(now_ns(), until)))
             try:
-                let_go(mine)
+                release_with_retry(mine)
             except LockLost:
                 pass
 
@@ -550,18 +556,18 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
 ) -> None:
     lock = Lock(node_proxy.url, "name", 1, thread_local=False, node_timeout=5, engine=engine_kind)
     lock.acquire()
-    with check_of_time(LockLost):
+    with timing_check(LockLost):
         assert lock.extend(1, replace_ttl=True)
     left = lock.left()
     assert left <= 1 - 0.01 - 0.002
-    with check_of_time():
+    with timing_check():
         assert left > 0.9 - SCHEDULING_DELAY
     up = node_proxy.bytes_up
     node_proxy.hold("down")
     extending = background.submit(lock.extend, 1, True)
     eventually(lambda: node_proxy.bytes_up > up, what="the extension has been sent")
     clock(1.2)  # the reply arrives after the lease has expired
-    node_proxy.heal()
+    node_proxy.clear_faults()
     with pytest.raises(LockLost):
         extending.result(5 * SLACK)
     assert not lock.held
@@ -603,7 +609,7 @@ def test_release_of_an_expired_lock_is_not_retried(
             lock.release()
         took = time.monotonic() - started
         assert lock.lease is None
-        with check_of_time():
+        with timing_check():
             assert took < 0.05 + SCHEDULING_DELAY
         raw(nodes[0], "PING", "the end")
         seen = []
@@ -611,7 +617,7 @@ def test_release_of_an_expired_lock_is_not_retried(
             if "the end" in event["command"]:
                 break
             seen.append(event["command"].split()[0])
-    with check_of_time():
+    with timing_check():
         assert (
             len([name for name in seen if name in ("DELIFEQ", "EVAL", "EVALSHA")]) <= 2
         )  # EVALSHA, then EVAL
@@ -641,7 +647,7 @@ def test_the_lease_is_measured_from_the_successful_attempt(node, client_a, backg
     raw(node, "SET", "name", "somebody else's")
     lock = client_a(timeout=100, node_timeout=90, thread_local=False)
     acquired = background.submit(lock.acquire, blocking_timeout=80)
-    eventually(lambda: calls(node, "SET") > 1, what="the first attempt has failed")
+    eventually(lambda: command_calls(node, "SET") > 1, what="the first attempt has failed")
     clock(50)
     raw(node, "DEL", "name")
     assert acquired.result(10 * SLACK)
@@ -706,7 +712,7 @@ def test_waiter_acquires_promptly_when_a_dead_holders_key_expires(
 ) -> None:
     raw(node, "SET", "name", "of somebody who has died", "PX", 300)
     started = time.monotonic()
-    with check_of_time():
+    with timing_check():
         assert client_a().acquire(blocking_timeout=5 * SLACK)
         assert time.monotonic() - started < 0.3 + 2 * SCHEDULING_DELAY
 
@@ -719,11 +725,11 @@ def test_killed_workers_lock_expires_within_one_lease(
 ) -> None:
     lease = 0.6 * SLACK
     with program(
-        "stops", "hold", urls=[node.url], engine_kind=engine_kind, timeout=lease
+        "pauses_and_clock_steps", "hold", urls=[node.url], engine_kind=engine_kind, timeout=lease
     ) as process:  # the worker renews its lease
         expect(process, "held")
         process.kill()
         started = time.monotonic()
-        with check_of_time():
+        with timing_check():
             assert client_a().acquire(blocking_timeout=5 * SLACK)
             assert time.monotonic() - started < lease + 2 * SCHEDULING_DELAY

@@ -17,7 +17,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockTimeout, RedLock, ReentrantLock, Retry
 from redbolt.local import LocalNode
-from tests.support.clients import PATIENT, Client, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, Client, raw
 from tests.support.resp import OK
 from tests.support.tasks import in_tasks
 
@@ -62,7 +62,7 @@ def test_integer_options_accept_numpy_integers(valkey: LocalNode) -> None:
         retry_count=np.int64(2),
         quorum=np.int32(1),
         max_handoffs=np.int8(3),
-        node_timeout=PATIENT,
+        node_timeout=LONG_NODE_TIMEOUT,
     )
     assert lock.lock("name", np.int64(10_000))
 
@@ -191,7 +191,7 @@ def test_held_lock_cannot_be_pickled(engine_kind: str, valkey: LocalNode) -> Non
 
 
 def test_result_of_a_refused_manager_lock_is_falsy(engine_kind: str, valkey: LocalNode) -> None:
-    manager = RedLock([valkey.url], retry_count=1, engine=engine_kind, node_timeout=PATIENT)
+    manager = RedLock([valkey.url], retry_count=1, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
     first, second = (manager.lock("name", 10_000) for _ in range(2))
     assert first
     assert not second

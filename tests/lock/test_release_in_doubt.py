@@ -9,13 +9,13 @@ import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, ReleaseUnconfirmed
 from redbolt.asyncio import multi
-from tests.support.clients import PATIENT, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")
 
 
 def make_multi_lock(module, url):
-    return module.MultiLock(module.Lock(url, name, node_timeout=PATIENT) for name in ("a", "b"))
+    return module.MultiLock(module.Lock(url, name, node_timeout=LONG_NODE_TIMEOUT) for name in ("a", "b"))
 
 
 def test_a_multi_lock_whose_reply_is_lost_is_unconfirmed_and_can_be_released_again(proxy, valkey):
@@ -43,7 +43,7 @@ def test_release_on_a_dropped_connection_fails_only_if_another_client_holds_the_
         finally:
             raw(valkey, "CLIENT", "UNPAUSE")
 
-    lock = redbolt.Lock(proxy.url, "name", node_timeout=PATIENT)
+    lock = redbolt.Lock(proxy.url, "name", node_timeout=LONG_NODE_TIMEOUT)
     with lock:  # let the engine detect the release variant
         pass
 
@@ -86,7 +86,7 @@ def test_a_release_that_is_cancelled_while_it_waits_for_a_renewal_sends_its_dele
     proxy, valkey, clock, lock_type
 ):
     async def cancel_release():
-        lock = getattr(redbolt.asyncio, lock_type)(proxy.url, "name", node_timeout=PATIENT)
+        lock = getattr(redbolt.asyncio, lock_type)(proxy.url, "name", node_timeout=LONG_NODE_TIMEOUT)
         assert await lock.acquire()
         lease = lock.lease
         proxy.hold()
@@ -96,7 +96,7 @@ def test_a_release_that_is_cancelled_while_it_waits_for_a_renewal_sends_its_dele
         asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
         with pytest.raises(asyncio.CancelledError):
             await lock.release()
-        proxy.heal()
+        proxy.clear_faults()
         await asyncio.to_thread(eventually, lambda: not raw(valkey, "EXISTS", "name"), 10)
 
     asyncio.run(cancel_release())

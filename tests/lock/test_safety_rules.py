@@ -24,15 +24,15 @@ from redbolt._redis.quorum import GRANTED, UNDECIDED
 from redbolt._waiting.lock_registry import STREAK_HOLDS
 from tests.support import steps
 from tests.support.clients import SLACK, Client, eventually, raw
-from tests.support.event_loops import on_loop, soon
+from tests.support.deployments import FOREIGN_TOKEN, NAME, Deployment, command_calls, take_and_release
+from tests.support.event_loops import eventually_async, on_loop
 from tests.support.monitor import Monitor
-from tests.support.programs import expect, program, tell
+from tests.support.programs import expect, program, send_line
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, causes
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, causes
 from tests.support.resp import OK, PONG
-from tests.support.scripted import ScriptedNode
-from tests.support.waiters import Holder, Stay, Waiters, nothing_left, token_on
-from tests.support.waiting import FOREIGN, NAME, Deployment, calls, take_and_release
+from tests.support.scripted_node import ScriptedNode
+from tests.support.waiters import HeldSection, Holder, Waiters, assert_no_keys_left, token_on
 
 NODE_TIMEOUT = 5 * SLACK  # a node timeout that a busy machine does not reach
 LONG_TIMEOUT = 600  # seconds: a timeout or lease that only a clock jump reaches
@@ -52,14 +52,14 @@ def test_a_release_does_not_delete_the_token_of_another_client(single_node):
         single_node.take()
         with pytest.raises(redbolt.LockLost):
             lock.release()
-        assert token_on(single_node.servers[0]) == FOREIGN.encode()
+        assert token_on(single_node.servers[0]) == FOREIGN_TOKEN.encode()
         single_node.free()
 
 
 def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
     servers = list(valkeys)[:4]
     for server in servers[:2]:
-        raw(server, "SET", NAME, FOREIGN)
+        raw(server, "SET", NAME, FOREIGN_TOKEN)
     lock = redbolt.RedLock(
         [server.url for server in servers], NAME, 30, node_timeout=NODE_TIMEOUT, engine=engine_kind
     )
@@ -75,10 +75,10 @@ def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys)
         assert lock.lease.token  # a token that was read is replaced at the hand-off
         waiters.join(0)
         for server in five_nodes.in_order()[:3]:
-            raw(server, "SET", NAME, FOREIGN)
+            raw(server, "SET", NAME, FOREIGN_TOKEN)
         with suppress(redbolt.LockLost):  # depends on which nodes answer first
             lock.release()
-        nothing_left(five_nodes.in_order()[3:])
+        assert_no_keys_left(five_nodes.in_order()[3:])
         assert waiters.served == []
         for server in five_nodes.in_order()[:3]:  # on the others, the key may be the waiter's by now
             raw(server, "DEL", NAME)
@@ -94,7 +94,7 @@ def test_a_hand_off_does_not_overwrite_the_token_of_another_client(single_node):
         single_node.take()
         with pytest.raises(redbolt.LockLost):
             lock.release()
-        assert token_on(single_node.servers[0]) == FOREIGN.encode()
+        assert token_on(single_node.servers[0]) == FOREIGN_TOKEN.encode()
         single_node.free()
         waiters.end()
 
@@ -119,29 +119,29 @@ def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_ki
         for proxy in proxies:
             proxy.hold("down")  # the node without the key replies before the quorum does
         with Monitor(missing_key_node) as monitor:
-            releasing = holder.let_go()
+            releasing = holder.start_release()
             eventually(
                 lambda: any(words[0] == ".GET" for words in monitor.seen()), what="the exchange is refused"
             )
         for proxy in proxies:
-            proxy.heal()
+            proxy.clear_faults()
         releasing.result()
         successor.result()
-        nothing_left(servers)
+        assert_no_keys_left(servers)
 
 
 def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(single_node, clock):
     single_node.take(LONG_TIMEOUT * 1000)
     lock = single_node.lock(timeout=LONG_TIMEOUT, waiting="tracking", node_timeout=100 * LONG_TIMEOUT)
     waiter = InBackground(lambda: lock.acquire(blocking_timeout=10 * LONG_TIMEOUT))
-    eventually(single_node.looks, what="it listens")
-    tries = calls(single_node.servers[0], "SET")
+    eventually(single_node.ttl_query_count, what="it listens")
+    tries = command_calls(single_node.servers[0], "SET")
 
     def has_tried_again():
         single_node.renew(LONG_TIMEOUT * 1000)
         clock(10)
         # A second retry shows that the first was handled.
-        return calls(single_node.servers[0], "SET") > tries + 1
+        return command_calls(single_node.servers[0], "SET") > tries + 1
 
     eventually(has_tried_again)
     clock(11 * LONG_TIMEOUT)
@@ -217,11 +217,13 @@ def test_exiting_process_waits_for_a_server_with_a_pending_undo(engine_kind, val
 def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(engine_kind, valkey):
     how = "with a delete that nobody waits for on new connections"
     with FaultProxy(valkey) as proxy:
-        with program("ends", "end", urls=[f"{proxy.url}/1"], engine_kind=engine_kind, how=how) as process:
+        with program(
+            "exit_while_holding", "end", urls=[f"{proxy.url}/1"], engine_kind=engine_kind, how=how
+        ) as process:
             expect(process, "held")
             assert raw(valkey, "INFO", "keyspace")
             proxy.delay(down=0.01)  # the exit waits for 0.1 s at most
-            tell(process)
+            send_line(process)
             assert process.communicate(timeout=NODE_TIMEOUT) == ("", "")
         eventually(lambda: not raw(valkey, "INFO", "keyspace"), 1, "the key is deleted")
 
@@ -236,16 +238,16 @@ def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
         eventually(lambda: token_on(valkey))
         sent_ns = now_ns()
         clock(100)
-        proxy.heal()
+        proxy.clear_faults()
         assert acquiring.result().valid_until_ns <= sent_ns + LONG_TIMEOUT * NS_PER_SECOND
 
 
 def test_a_lease_ends_when_it_is_handed_off(single_node):
     make_lock = partial(single_node.lock, timeout=LONG_TIMEOUT, node_timeout=LONG_TIMEOUT)
-    holder, waiters, section = Holder(make_lock()), Waiters(make_lock), Stay()
+    holder, waiters, section = Holder(make_lock()), Waiters(make_lock), HeldSection()
     assert holder.lease.token  # a token that was read is replaced at the hand-off
     waiters.join(0, inside=section)
-    holder.let_go().result()
+    holder.start_release().result()
     successor = section.inside()
     held = successor.held, holder.lease.held
     has_ended = holder.lease.ended
@@ -266,15 +268,15 @@ def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
             node_timeout=LONG_TIMEOUT,
             engine=engine_kind,
         )
-        holder, waiters, section = Holder(make_lock()), Waiters(make_lock), Stay()
+        holder, waiters, section = Holder(make_lock()), Waiters(make_lock), HeldSection()
         token = holder.lease.token  # a token that was read is replaced at the hand-off
         waiters.join(0, inside=section)
         proxy.hold("down")
-        releasing = holder.let_go()
+        releasing = holder.start_release()
         eventually(lambda: token_on(valkey) not in (token, None))
         sent_ns = now_ns()
         clock(100)
-        proxy.heal()
+        proxy.clear_faults()
         valid_until_ns = section.inside().valid_until_ns
         releasing.result()
         section.leave()
@@ -291,7 +293,7 @@ def time_out_an_attempt(engine, node, clock, limit=LONG_TIMEOUT):
 
 
 def test_an_undo_is_sent_on_the_connection_of_its_attempt(engine_of, clock):
-    with ScriptedNode([steps.ignore_rest()], answer=by_name(PING=PONG)) as node:
+    with ScriptedNode([steps.ignore_rest()], answer=by_command(PING=PONG)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock)
         # The node may read the retried undo, on another connection, before the original undo.
@@ -305,7 +307,7 @@ def test_undo_is_retried_before_the_server_closes_the_old_connection(engine_of, 
     abandoned, may_end = threading.Event(), threading.Event()
     unanswered = [steps.expect("SET"), steps.expect("EVAL"), steps.expect_end()]
     script = [*unanswered, steps.tell(abandoned), steps.wait(may_end), steps.hang_up()]
-    with ScriptedNode(script, answer=by_name(PING=PONG, SET=OK)) as node:
+    with ScriptedNode(script, answer=by_command(PING=PONG, SET=OK)) as node:
         engine = engine_of(node.url)
         time_out_an_attempt(engine, node, clock, limit=10)
         eventually(lambda: node.received("EVAL"))
@@ -328,7 +330,7 @@ def test_the_queue_leaves_the_lock_free_after_sixteen_turns(valkey):
 
     with Client(valkey) as listener:
         listener.ask("SUBSCRIBE", channel)
-        raw(valkey, "SET", NAME, FOREIGN, "PX", long_ms)
+        raw(valkey, "SET", NAME, FOREIGN_TOKEN, "PX", long_ms)
         for arrival, ticket in enumerate(tickets):
             run_script("join", ticket, arrival, f"{channel} %d {long_ms} ", long_ms)
 
@@ -352,11 +354,11 @@ def test_looping_holder_yields_the_lock_after_a_streak_of_holds(engine_kind, val
         with lock:
             clock(0.1)
     clock(-LONG_TIMEOUT)  # the yield delay now outlasts the test
-    tries = calls(valkey, "SET")
+    tries = command_calls(valkey, "SET")
 
     waiters.join(0, lock)
-    has_tried = calls(valkey, "SET") > tries
-    is_won = raw(valkey, "SET", name, FOREIGN, "NX")
+    has_tried = command_calls(valkey, "SET") > tries
+    is_won = raw(valkey, "SET", name, FOREIGN_TOKEN, "NX")
     served = list(waiters.served)
 
     raw(valkey, "DEL", name)
@@ -374,12 +376,12 @@ async def test_an_acquire_that_is_cancelled_before_its_reply_is_undone(engine_ki
             pass  # opens the connection
         proxy.hold("down")
         acquiring = asyncio.ensure_future(lock.acquire())
-        await soon(lambda: token_on(valkey))
+        await eventually_async(lambda: token_on(valkey))
         acquiring.cancel()
         with pytest.raises(asyncio.CancelledError):
             await acquiring
-        proxy.heal()
-        await soon(lambda: token_on(valkey) is None, 2, "the attempt is undone")
+        proxy.clear_faults()
+        await eventually_async(lambda: token_on(valkey) is None, 2, "the attempt is undone")
         await redbolt.asyncio.close()
 
 

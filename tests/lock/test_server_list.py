@@ -8,7 +8,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._engine import setup_faults
 from redbolt.local import LocalNodes
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.proxy import FaultProxy
 
@@ -68,7 +68,7 @@ def use_lock(request, actors, monkeypatch, caplog):
     return use
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("credentials", [":hunter2@", "", "reader:hunter2@"])
@@ -84,7 +84,7 @@ def test_a_setup_fault_that_arrives_after_the_quorum_warns_once(
     assert "hunter2" not in message
 
 
-@each_way
+@each_api
 def test_a_server_that_is_down_does_not_warn(valkeys, proxy, use_lock):
     proxy.refuse()
     for _ in range(5):

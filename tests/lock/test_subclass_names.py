@@ -18,7 +18,7 @@ import redbolt
 import redbolt.asyncio
 import redbolt.compat.redis_py
 import redbolt.zookeeper
-from tests.support.clients import PATIENT
+from tests.support.clients import LONG_NODE_TIMEOUT
 
 MODULES = ["", ".asyncio", ".compat.redis_py", ".sql", ".asyncio.sql", ".zookeeper", ".asyncio.zookeeper"]
 SUBCLASS_ATTRIBUTES = [
@@ -113,7 +113,7 @@ def assert_unchanged(lock):
 
 def locks_of(api, url, **options):
     yield with_own_attributes(api.Lock, url, "plain", **options)
-    yield with_own_attributes(api.RedLock, [url], "quorum", node_timeout=PATIENT, **options)
+    yield with_own_attributes(api.RedLock, [url], "quorum", node_timeout=LONG_NODE_TIMEOUT, **options)
     yield with_own_attributes(api.FairLock, url, "fair", **options)
     yield with_own_attributes(api.Semaphore, url, "permits", permits=1, **options)
     yield with_own_attributes(api.MultiLock, [with_own_attributes(api.Lock, url, n, **options) for n in "ab"])

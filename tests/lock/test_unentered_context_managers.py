@@ -13,11 +13,11 @@ import redbolt
 import redbolt.asyncio
 import redbolt.asyncio.sql
 from redbolt._base.log import warn_once
-from tests.support.clients import PATIENT
+from tests.support.clients import LONG_NODE_TIMEOUT
 
 
 def make_lock(api, url, name="name"):
-    return api.Lock(url, name, node_timeout=PATIENT)
+    return api.Lock(url, name, node_timeout=LONG_NODE_TIMEOUT)
 
 
 def make_multi_lock(api, url):
@@ -26,7 +26,9 @@ def make_multi_lock(api, url):
 
 SYNC_MANAGERS = {
     "resume": lambda url: make_lock(redbolt, url).resume("wrong"),
-    "resume of a RedLock": lambda url: redbolt.RedLock([url], "name", node_timeout=PATIENT).resume("wrong"),
+    "resume of a RedLock": lambda url: redbolt.RedLock([url], "name", node_timeout=LONG_NODE_TIMEOUT).resume(
+        "wrong"
+    ),
     "transaction": lambda url: make_lock(redbolt, url).transaction("key"),
     "transaction of a MultiLock": lambda url: make_multi_lock(redbolt, url).transaction("key"),
 }

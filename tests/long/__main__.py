@@ -61,7 +61,7 @@ def make(stage: Stage, log: Path, cases: Path) -> int:
 
 
 def failed_cases(stage: Stage, cases: Path) -> Iterator[Failure]:
-    """What `tests.support.real_time` has recorded."""
+    """What `tests.support.timing_retries` has recorded."""
     for line in cases.read_text().splitlines():
         found = json.loads(line)
         case = shlex.quote(shlex.quote(found["case"]).replace("$", "$$"))  # for two shells and for make

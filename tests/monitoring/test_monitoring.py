@@ -23,9 +23,9 @@ from redbolt._operations.ownership import is_held_by_anybody
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import Actor, Actors, actors_on_valkey
-from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.signals import Interrupted
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 actors = actors_on_valkey
 
@@ -50,7 +50,7 @@ def test_observer_gets_acquired_refused_released_and_lost_events(actors: Actors,
         ("released", "order:17", "Lock"),
     ]
     assert 0.09 < events[1].seconds <= events[2].seconds
-    with check_of_time():
+    with timing_check():
         assert events[0].seconds < 0.1 * SLACK
         assert events[1].seconds < 2 * SLACK
     one.do(lock.acquire)
@@ -292,12 +292,12 @@ def test_events_report_renewal_counts_and_node_faults(
         "name",
         0.4 * SLACK,
         engine=engine_kind,
-        node_timeout=BRIEF,
+        node_timeout=SHORT_NODE_TIMEOUT,
         renew=True,
     )
     valkeys[4].kill()
     try:
-        with check_of_time(LockLost):
+        with timing_check(LockLost):
             with lock:
                 renewal = lock.lease.renewal  # type: ignore[union-attr]
                 eventually(lambda: renewal.renewed >= 2)
@@ -308,7 +308,7 @@ def test_events_report_renewal_counts_and_node_faults(
     assert events[1].what == "released"
     assert events[1].renewals >= 2
     address = valkeys[4].url.rpartition("/")[2]
-    with check_of_time():
+    with timing_check():
         assert any(address in node for event in events for node in event.faults)
 
 

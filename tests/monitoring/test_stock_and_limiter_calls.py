@@ -16,7 +16,7 @@ import redbolt.prometheus
 from redbolt import monitoring
 from redbolt._base import events
 from redbolt._lock.call_reports import CallReport
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 
@@ -60,7 +60,7 @@ def outcomes(calls):
     return [(call.method, call.outcome) for call in calls]
 
 
-@each_way
+@each_api
 def test_each_stock_method_is_reported_as_one_call_with_its_name(create, calls, lock_events):
     stock = create("Stock")
     stock.add({"chair": 9})
@@ -88,7 +88,7 @@ def test_each_stock_method_is_reported_as_one_call_with_its_name(create, calls, 
     assert lock_events == []
 
 
-@each_way
+@each_api
 def test_stock_refusals_are_counted_separately_from_lock_statistics(create):
     stock = create("Stock")
     stock.add({"chair": 3})
@@ -114,7 +114,7 @@ def test_stock_refusals_are_counted_separately_from_lock_statistics(create):
     assert now == monitoring.Stats()
 
 
-@each_way
+@each_api
 def test_limiter_reports_acquire_with_block_and_decorator_calls(create, calls, lock_events):
     limiter = create("RateLimiter", "rate:ann", "2/h", blocking=False)
     assert limiter.acquire()
@@ -129,7 +129,7 @@ def test_limiter_reports_acquire_with_block_and_decorator_calls(create, calls, l
     assert lock_events == []
 
 
-@each_way
+@each_api
 def test_stock_and_limiter_outages_are_also_reported_as_lock_failures(create, valkey, calls, lock_events):
     stock = create("Stock", node_timeout=0.05)
     limiter = create("RateLimiter", "rate:ann", "5/s", blocking=False, node_timeout=0.05)
@@ -158,7 +158,7 @@ def test_lock_observer_sees_a_stock_failure_without_a_call_observer(valkey, lock
     assert [event.what for event in lock_events] == ["failed"]
 
 
-@each_way
+@each_api
 def test_stock_call_with_a_lost_reply_is_reported_as_unknown(
     create, proxy, valkey, clock, calls, lock_events
 ):
@@ -179,7 +179,7 @@ def test_stock_call_with_a_lost_reply_is_reported_as_unknown(
     assert [(event.what, len(event.faults)) for event in lock_events] == [("failed", 1)]
 
 
-@each_way
+@each_api
 def test_stock_call_that_waits_for_a_lock_is_reported_once(create, valkey, calls, lock_events, monkeypatch):
     raw(valkey, "SET", "lock:chair", "somebody")
     with pytest.raises(redbolt.LockTimeout):
@@ -221,7 +221,7 @@ def test_an_observer_may_use_the_stock_and_may_fail(valkey, calls, caplog):
     assert "ZeroDivisionError" in caplog.text
 
 
-@each_way
+@each_api
 def test_nothing_is_measured_after_the_export_has_stopped(create, monkeypatch):
     redbolt.prometheus.export(CollectorRegistry())()
     redbolt.opentelemetry.export(MeterProvider(shutdown_on_exit=False))()

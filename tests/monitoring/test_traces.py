@@ -25,7 +25,7 @@ from redbolt._base import events
 from tests.compat.conftest import library, side, way  # noqa: F401
 from tests.monitoring.test_monitoring import fresh_statistics  # noqa: F401
 from tests.sql.conftest import database  # noqa: F401
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.docs import blocks
@@ -82,7 +82,7 @@ def test_acquire_span_is_a_child_of_the_callers_span(traces, valkey, engine_kind
     }
 
 
-@each_way
+@each_api
 def test_refusals_losses_and_errors_are_in_the_trace_without_the_name(traces, actors, valkey):
     lock = actors.classes.Lock(valkey.url, "order:17", engine=actors.engine_kind)
     with pytest.raises(redbolt.LockLost), lock:
@@ -116,7 +116,7 @@ def test_cancelled_wait_is_traced_and_names_true_adds_the_lock_name(valkey, engi
     assert (events.observers, events.span_observers, events.has_observers) == ((), (), False)
 
 
-@each_way
+@each_api
 def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
     stock = actors.classes.Stock(valkey.url, engine=actors.engine_kind)
     with pytest.raises(redbolt.OutOfStock):
@@ -126,7 +126,7 @@ def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
     assert "user:7" not in traces.spans[1].to_json()
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("options", [{}, {"group": str}], ids=["default", "own group"])
 def test_no_span_shows_the_key_of_a_limiter(actors, valkey, options):
     limiter = actors.classes.RateLimiter(valkey.url, "login:ann@shop", "1/h", engine=actors.engine_kind)
@@ -202,7 +202,7 @@ def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, back
     ]
 
 
-@each_way
+@each_api
 @pytest.mark.usefixtures("fresh_statistics")
 @pytest.mark.parametrize("kind", ["Lock", "FairLock"])
 def test_a_gauge_shows_the_waiters(actors, valkey, background, kind):

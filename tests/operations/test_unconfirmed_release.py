@@ -61,7 +61,7 @@ def test_unconfirmed_release_returns_before_reaching_the_server(actors, valkey, 
     assert not holder.do(lambda: lock.held)
     assert raw(valkey, "KEYS", "*name*")
 
-    proxy.heal()
+    proxy.clear_faults()
     eventually(lambda: is_free(valkey, kind))
     wait_for_pending_releases()
     assert caplog.messages == []
@@ -83,7 +83,7 @@ def test_acquire_is_not_refused_by_a_pending_release_of_the_same_process(actors,
             f"cmdstat_{name}" in raw(valkey, "INFO", "commandstats") for name in ("set", "eval", "evalsha")
         )
     )
-    proxy.heal()
+    proxy.clear_faults()
     assert attempt.result(20)
 
 
@@ -134,11 +134,11 @@ def test_unconfirmed_release_raises_for_an_already_known_loss(actors, valkey):
 def test_failed_unconfirmed_release_is_retried_and_reports_no_loss(actors, valkey, proxy, lost, caplog):
     lock, holder = make_lock(actors, proxy.url, node_timeout=1), actors.new()
     assert holder.do(lock.acquire)
-    proxy.swallow(lost)
+    proxy.blackhole(lost)
     holder.do(lock.release)
     eventually(lambda: proxy.has_lost_bytes)
     proxy.reset_connections()
-    proxy.heal()
+    proxy.clear_faults()
 
     eventually(lambda: not raw(valkey, "EXISTS", "name"), 15)
     wait_for_pending_releases()
@@ -157,7 +157,7 @@ def test_release_blocks_when_max_pending_releases_are_unanswered(actors, valkey,
 
     last = holder.start(locks[2].release)
     assert not wait([last], 0.1).done
-    proxy.heal()
+    proxy.clear_faults()
     last.result(20)
     assert not raw(valkey, "EXISTS", "2:name")
 
@@ -178,7 +178,7 @@ def test_a_waiter_of_the_process_gets_the_lock_by_a_hand_off(actors, valkey):
 @pytest.mark.gate
 @pytest.mark.parametrize("api", ["threads", "tasks"])
 def test_a_release_is_sent_before_the_process_exits(valkey, engine_kind, api):
-    with program("unconfirmed", api, url=valkey.url, engine=engine_kind) as process:
+    with program("unconfirmed_release", api, url=valkey.url, engine=engine_kind) as process:
         finish(process)
     eventually(lambda: raw(valkey, "KEYS", "*") == [])
 
@@ -186,7 +186,7 @@ def test_a_release_is_sent_before_the_process_exits(valkey, engine_kind, api):
 @pytest.mark.slow
 @pytest.mark.gate
 def test_a_release_is_sent_before_a_child_of_multiprocessing_exits(valkey, engine_kind):
-    with program("unconfirmed", "children", url=valkey.url, engine=engine_kind) as process:
+    with program("unconfirmed_release", "children", url=valkey.url, engine=engine_kind) as process:
         finish(process)
     eventually(lambda: raw(valkey, "KEYS", "*") == [])
 
@@ -225,7 +225,7 @@ def test_confirm_release_survives_pickling_and_applies_to_decorators(valkey, pro
 
     redbolt.locked(proxy.url, "name", confirm_release=False)(lambda: proxy.hold("up"))()
     assert raw(valkey, "EXISTS", "name")
-    proxy.heal()
+    proxy.clear_faults()
     eventually(lambda: not raw(valkey, "EXISTS", "name"))
 
 

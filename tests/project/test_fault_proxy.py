@@ -12,7 +12,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
 from tests.support.proxy import Direction, FaultProxy
 from tests.support.resp import OK, PONG, command, push, reply
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 PING = command("PING")
 
@@ -78,7 +78,7 @@ def test_delay_in_each_direction(node_proxy: FaultProxy, client: Client, node: L
         assert client.ask("PING") == PONG
         took = time.monotonic() - start
         assert took >= 0.05
-        with check_of_time():
+        with timing_check():
             assert took < 0.05 + 0.2 * SLACK
     start = time.monotonic()
     for _ in range(20):  # the delay adds latency and does not limit throughput
@@ -87,12 +87,12 @@ def test_delay_in_each_direction(node_proxy: FaultProxy, client: Client, node: L
     got = b""
     while len(got) < 20 * len(PONG):
         got += client.read()
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - start < 0.07 + 0.3 * SLACK
-    node_proxy.heal()
+    node_proxy.clear_faults()
     start = time.monotonic()
     assert client.ask("PING") == PONG
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - start < 0.05 * SLACK
 
 
@@ -105,7 +105,7 @@ def test_slices(node_proxy: FaultProxy, client: Client) -> None:
     got = b""
     while not got.endswith(b"hello\r\n"):
         got += client.read()
-    node_proxy.heal()
+    node_proxy.clear_faults()
     assert client.ask("PING") == PONG
 
 
@@ -117,7 +117,7 @@ def test_held_bytes_come_when_healed(
     client.socket.sendall(command("SET", "name", "value"))
     assert client.is_silent()
     assert raw(node, "EXISTS", "name") == (direction == "down")
-    node_proxy.heal()
+    node_proxy.clear_faults()
     assert client.read() == OK
     assert client.ask("GET", "name") == reply("value")
 
@@ -126,7 +126,7 @@ def test_held_bytes_come_when_healed(
 def test_swallowed_bytes_never_come(
     node_proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
 ) -> None:
-    node_proxy.swallow(direction)
+    node_proxy.blackhole(direction)
     client.socket.sendall(command("SET", "name", "value"))
     with Client(node_proxy) as other:
         other.socket.sendall(PING)
@@ -134,7 +134,7 @@ def test_swallowed_bytes_never_come(
         assert other.is_silent(0.01)
     assert raw(node, "EXISTS", "name") == (direction == "down")
     assert node_proxy.open_connections == 2
-    node_proxy.heal()
+    node_proxy.clear_faults()
     assert client.is_reset()
     assert raw(node_proxy, "PING")
     eventually(lambda: node_proxy.open_connections == 0)
@@ -149,7 +149,7 @@ def test_drop_reply_executes_the_command_but_loses_its_reply(
     assert client.is_silent()
     assert raw(node_proxy, "GET", "name") == b"value"
     assert node_proxy.replies_lost == 1
-    node_proxy.heal()
+    node_proxy.clear_faults()
     assert client.is_reset()
 
 
@@ -189,7 +189,7 @@ def test_drop_reply_does_not_drop_push_messages(node_proxy: FaultProxy, node: Lo
 @pytest.mark.parametrize("keep", range(1, len(b"$5\r\nvalue\r\n")))
 def test_reset_in_mid_reply(node_proxy: FaultProxy, client: Client, keep: int) -> None:
     client.ask("SET", "name", "value")
-    node_proxy.cut_reply(keep, "GET")
+    node_proxy.truncate_reply(keep, "GET")
     assert client.ask("GET", "name") == b"$5\r\nvalue\r\n"[:keep]
     assert client.is_reset()
 
@@ -201,7 +201,7 @@ def test_reset_of_all_connections(node_proxy: FaultProxy, client: Client, node: 
     assert raw(node_proxy, "PING")
 
 
-@pytest.mark.parametrize("again", [FaultProxy.accept, FaultProxy.heal])
+@pytest.mark.parametrize("again", [FaultProxy.accept, FaultProxy.clear_faults])
 def test_refused_connections(
     node_proxy: FaultProxy, client: Client, again: Callable[[FaultProxy], None]
 ) -> None:
@@ -236,7 +236,7 @@ def test_a_closed_proxy_leaves_no_threads_or_file_descriptors(node: LocalNode) -
     with FaultProxy(node) as node_proxy:
         clients = [Client(node_proxy) for _ in range(5)]
         assert clients[0].ask("PING") == PONG
-        node_proxy.swallow()
+        node_proxy.blackhole()
         clients[1].socket.sendall(PING)
         clients[2].socket.close()
         node_proxy.refuse()
@@ -244,6 +244,6 @@ def test_a_closed_proxy_leaves_no_threads_or_file_descriptors(node: LocalNode) -
     for client in clients:
         client.socket.close()
     with pytest.raises(RuntimeError, match="closed"):
-        node_proxy.heal()
+        node_proxy.clear_faults()
     assert fd_count() == fds
     eventually(lambda: thread_count() <= threads, what="the threads have ended")

@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from tests.support.clients import Client, client_list, eventually, raw, watchdogs
+from tests.support.clients import Client, client_list, eventually, raw, watchdog_thread_ids
 from tests.support.isolation import SharedServers, no_leaks
 from tests.support.processes import needs_proc
 from tests.support.resp import command
@@ -28,7 +28,7 @@ def test_pending_undos_do_not_reach_a_later_test(engine_kind, proxy, valkey):
 def test_watchdog_of_an_earlier_test_is_stopped_before_the_next(engine_kind, valkey):
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     assert lock.acquire()
-    eventually(lambda: watchdogs(engine_kind))
+    eventually(lambda: watchdog_thread_ids(engine_kind))
     with no_leaks(SharedServers()):
         eventually(lambda: len(client_list(valkey)) == 1)
 

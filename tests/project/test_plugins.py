@@ -93,10 +93,10 @@ def test_third(): pytest.skip("only on Linux")
 FAILURES = """
 import redbolt
 from tests.support.clients import eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 pytestmark = pytest.mark.slow
 def late():
-    with check_of_time():
+    with timing_check():
         assert 2 < 1
 def deadline():
     eventually(lambda: False, 0)
@@ -105,12 +105,12 @@ def unavailable():
 def lost():
     raise redbolt.LockLost("gone")
 def lost_as_foreseen():
-    with check_of_time(redbolt.LockLost):
+    with timing_check(redbolt.LockLost):
         lost()
 def unsafe():
     assert ["one", "another"] == ["one"]
 def not_raised():
-    with check_of_time(), pytest.raises(redbolt.LockLost):
+    with timing_check(), pytest.raises(redbolt.LockLost):
         pass
 def after(first, second):
     try:
@@ -169,7 +169,7 @@ seen = set()
 def pytest_itemcollected(item):
     item.add_marker("timing")
 @pytest.fixture(autouse=True)
-def _forgetful_servers(request, _leaves_nothing, scenario):
+def _forgetful_servers(request, _isolate_test, scenario):
     enter = scenario.enter
     def enter_and_forget(*entry):
         hold = enter(*entry)
@@ -183,7 +183,7 @@ def _forgetful_servers(request, _leaves_nothing, scenario):
 NEIGHBOURS = """
 from pathlib import Path
 from tests.support.clients import eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 pytestmark = pytest.mark.timing
 busy, failed = (Path(__file__).with_name(name) for name in ("busy", "failed"))
 def test_noisy():
@@ -195,7 +195,7 @@ def test_sensitive():
     eventually(lambda: busy.exists() or failed.exists(), 30)
     disturbed = busy.exists()
     failed.touch()
-    with check_of_time():
+    with timing_check():
         assert not disturbed
 """
 
@@ -222,7 +222,7 @@ def test_stalled():
 def run(folder, source, *options):
     path = folder / "test_it.py"
     path.write_text(f"import time, pytest\n{source}")
-    plugins = ["-p", "tests.support.selection", "-p", "tests.support.real_time"]
+    plugins = ["-p", "tests.support.selection", "-p", "tests.support.timing_retries"]
     command = [sys.executable, "-m", "pytest", "-rA", f"--rootdir={folder}", *plugins, *options, path]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
 

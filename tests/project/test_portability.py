@@ -89,4 +89,4 @@ def test_a_wheel_whose_native_engine_has_no_tls_fails_its_test(monkeypatch, tmp_
     monkeypatch.setenv("REDBOLT_ENGINE", "native")
     monkeypatch.setattr(load("native"), "why_no_tls", lambda: "no headers")
 
-    assert installed.wrong_engines(["native", "pure"]) == "the native engine has no TLS: no headers"
+    assert installed.find_engine_problem(["native", "pure"]) == "the native engine has no TLS: no headers"

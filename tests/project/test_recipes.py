@@ -18,10 +18,10 @@ import redbolt
 from redbolt import Lock, LockError, Node, RedLock, SetupError
 from redbolt._engine import engine_for
 from redbolt.local import LocalNode
-from tests.support.clients import OwnConnection, raw
-from tests.support.requests import by_name
+from tests.support.clients import UserDefinedConnection, raw
+from tests.support.requests import by_command
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 SECRET = "sésame"
 
@@ -34,7 +34,9 @@ class Provider(redis.CredentialProvider):
 
 
 def own_client(node: Any, **settings: Any) -> redis.Redis:
-    pool = redis.ConnectionPool(connection_class=OwnConnection, host=node.host, port=node.port, **settings)
+    pool = redis.ConnectionPool(
+        connection_class=UserDefinedConnection, host=node.host, port=node.port, **settings
+    )
     return redis.Redis(connection_pool=pool)
 
 
@@ -50,7 +52,7 @@ def test_equal_clients_share_their_connections() -> None:
         lambda: valkey.Valkey("example.org", ssl=True, password=SECRET),
         lambda: redis.Redis("example.org", credential_provider=provider),
         lambda: redis.Redis("example.org", credential_provider=provider, **options),
-        lambda: redis.Redis(connection_pool=redis.ConnectionPool(connection_class=OwnConnection)),
+        lambda: redis.Redis(connection_pool=redis.ConnectionPool(connection_class=UserDefinedConnection)),
         lambda: redis.Redis.from_url("rediss://example.org?ssl_cert_reqs=none"),
     ):
         one, other = Node.from_client(make()), Node.from_client(make())
@@ -137,7 +139,7 @@ def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFix
 @pytest.mark.slow
 def test_a_server_that_repeats_the_password_of_a_provider() -> None:
     echo = error(f"ERR unknown command `AUTH`, with args beginning with: `ann`, `{SECRET}`")
-    with ScriptedNode(answer=by_name(AUTH=echo)) as server:
+    with ScriptedNode(answer=by_command(AUTH=echo)) as server:
         client = redis.Redis(server.host, server.port, credential_provider=Provider())
         with pytest.raises(SetupError, match="unknown command") as caught:
             Lock(client, "name").acquire(blocking=False)

@@ -15,7 +15,7 @@ import redis
 from tests.support import resp
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
 from tests.support.resp import NIL, OK, PONG, ProtocolError, command, parse_command, push, reply, reply_length
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     ScriptError,
     Step,

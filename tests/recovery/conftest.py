@@ -60,5 +60,5 @@ def _engines_loaded():
 
 
 @pytest.fixture
-def _leaves_nothing():
+def _isolate_test():
     """The cases run at the same time, so each would count the threads of the others."""

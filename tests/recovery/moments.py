@@ -7,8 +7,8 @@ import time
 
 from tests.recovery.calls import LEASE
 from tests.support.clients import eventually
-from tests.support.doors import Front
-from tests.support.time_checks import Late
+from tests.support.queue_front import QueueFront
+from tests.support.timing_checks import TimingFailure
 
 NAME = "{shop}:order"
 RENEWAL = LEASE / 3
@@ -112,9 +112,9 @@ def waits_in_vain(trial):
 def waits_at_door(trial):
     """The server has granted an attempt ahead, and the fault strikes before the reply arrives."""
     [route] = trial.site.routes
-    with Front(trial.site.watcher_urls[0], NAME) as front:
+    with QueueFront(trial.site.watcher_urls[0], NAME) as front:
         for turn in range(20):  # until the lock is hot
-            front.line_up()
+            front.fill_queue()
             use = trial.subject.start(NAME, wait=25)
             if front.await_waiter() and turn > 1:
                 break
@@ -122,11 +122,11 @@ def waits_at_door(trial):
             front.release("successor")
             trial.subject.finish(use)
         else:
-            raise Late("the waiter has never asked for a door")
+            raise TimingFailure("the waiter has never asked for a door")
 
-        pops = front.pops()
+        pop_count = front.pop_count()
         front.release("holder")
-        eventually(lambda: front.pops() > pops, 10, "the attempt is at the server")
+        eventually(lambda: front.pop_count() > pop_count, 10, "the attempt is at the server")
         route.withhold_replies(True)
         front.release("successor")
 
@@ -134,7 +134,7 @@ def waits_at_door(trial):
     route.withhold_replies(False)
     trial.await_normal()
     if not trial.subject.wait_for(lambda: use.entered, 1 + trial.slack):
-        raise Late("the waiter is kept out by its own attempt")
+        raise TimingFailure("the waiter is kept out by its own attempt")
     trial.subject.finish(use)
 
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
 ROOT = Path(__file__).parents[2]
 PATIENCE = 90  # seconds; longer than any deadline of a call
@@ -103,7 +103,7 @@ class Process:
         use = self.start(name, stays=True, **options)
         self.wait_for(lambda: use.entered or use.ended)
         if not use.entered:
-            raise Late(f"a free lock was not acquired before the fault: {use}")
+            raise TimingFailure(f"a free lock was not acquired before the fault: {use}")
         return use
 
     def leave(self, use):
@@ -111,7 +111,7 @@ class Process:
 
     def finish(self, use):
         if not self.wait_for(lambda: use.ended):
-            raise Late(f'broken rule "calls keep their deadlines": no result in {PATIENCE} s: {use}')
+            raise TimingFailure(f'broken rule "calls keep their deadlines": no result in {PATIENCE} s: {use}')
         return use
 
     def own_connections(self):

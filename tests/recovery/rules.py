@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.recovery.calls import Installed, InstalledWithToken, Once
 from tests.recovery.trial import FREE_WITHIN, SPARE_WITHIN, Trial
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
 LONGEST_SLEEP = 2  # seconds, of a waiter while the lock is free
@@ -194,4 +194,4 @@ def judge(trial):
         lines = [rule.broken_by(fact) for rule, facts in broken.items() for fact in facts[:3]]
         lines.append(f"Times count from the fault, which ended at {at(trial, trial.fault_ended)}.")
         lines.append(f"The process has logged: {trial.subject.log.read_text()[-1500:] or 'nothing'}")
-        raise (Late if all(rule.is_of_time for rule in broken) else AssertionError)("\n".join(lines))
+        raise (TimingFailure if all(rule.is_of_time for rule in broken) else AssertionError)("\n".join(lines))

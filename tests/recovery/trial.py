@@ -11,7 +11,7 @@ from tests.recovery.faults import FAULTS
 from tests.recovery.moments import MOMENTS
 from tests.recovery.process import Process
 from tests.recovery.sites import SITES, Database
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
 FREE_WITHIN = 3  # seconds until a released lock is free
 FREE_AFTER_HUNG_PRIMARY = 4.5  # a release that is retried at a cluster's hung primary waits 3 s there
@@ -58,7 +58,7 @@ class Trial:
     def run(self):
         try:
             self._run()
-        except Late as late:
+        except TimingFailure as late:
             self.abandoned = late
         return self
 
@@ -90,7 +90,7 @@ class Trial:
         for process in (self.subject, self.watcher):  # the subject's login creates the table of a database
             attempts = (process.run(next(self._names)) for _ in range(5))
             if not any(use.has_succeeded for use in attempts):
-                raise Late(f"each call has failed before the fault: {process.uses[-1]}")
+                raise TimingFailure(f"each call has failed before the fault: {process.uses[-1]}")
         self.subject.on_end = self._check_release
 
     # What the moments do

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.distance import DistantServers
+from tests.support.added_rtt import DistantServers
 from tests.support.round_trips import Network
 
 

@@ -5,8 +5,8 @@ from itertools import product
 import pytest
 
 import redbolt.compat
-from tests.conftest import KINDS
-from tests.support.actors import WAYS
+from tests.conftest import ENGINE_KINDS
+from tests.support.actors import APIS
 
 from .calls import CALLS, INSTALLED_ROW, QUORUM_ROW, UNCONFIRMED_ROW, calls_on
 from .servers import CountedServers
@@ -28,7 +28,7 @@ def case(server, *client):
 
 each_case = pytest.mark.parametrize(
     ("server", "engine_kind", "actors"),
-    [case(*values) for values in product(CI_CASES, KINDS, WAYS)],
+    [case(*values) for values in product(CI_CASES, ENGINE_KINDS, APIS)],
     indirect=["engine_kind", "actors"],
 )
 

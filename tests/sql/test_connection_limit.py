@@ -10,7 +10,7 @@ import redbolt
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.databases import MariaDB, PostgreSQL
-from tests.support.programs import finish, program, tell
+from tests.support.programs import finish, program, send_line
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate]
 
@@ -61,7 +61,7 @@ def test_a_lease_is_renewed_on_the_connection_for_calls(database, clock):
 @pytest.mark.parametrize("left", ["calls", "renewals"])
 def test_calls_releases_and_renewals_share_one_connection(database, library, left):
     with program(
-        "sql_limit", "share", url=database.url, library=library, needs_both=left != "calls"
+        "sql_connection_limit", "share", url=database.url, library=library, needs_both=left != "calls"
     ) as child:
         for_calls = int(child.stdout.readline() or finish(child))
         if left == "renewals":
@@ -70,7 +70,7 @@ def test_calls_releases_and_renewals_share_one_connection(database, library, lef
             eventually(lambda: for_calls not in database.sessions(), 20)
 
         with full(database):
-            tell(child)
+            send_line(child)
             finish(child, 60)
 
 

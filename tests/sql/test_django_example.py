@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients import SLACK
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 EXAMPLE = Path(__file__).parents[2] / "examples/django_stock.py"
 
@@ -37,7 +37,7 @@ def test_it_sells_exactly_with_a_stopped_holder(database, has_atomic_requests):
     assert stopped != "the stopped worker: sold"
     assert left >= 0
     assert sold + left <= 40
-    with check_of_time():  # after a stall, a buyer may get an error in place of an answer
+    with timing_check():  # after a stall, a buyer may get an error in place of an answer
         assert stopped == "the stopped worker: lock lost"
         assert totals == "40 chairs, 60 buyers: 40 sold, 0 left"
 

@@ -18,7 +18,7 @@ from redbolt._sql.pinned_rows import pins_by_owner
 from redbolt.jobs import job_lock
 from redbolt.sql import Lock, MultiLock, ReentrantLock
 from tests.support.clients import eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture
@@ -171,7 +171,7 @@ def test_transactions_that_wait_for_each_other_get_an_error(database):
             except LockTimeout as error:
                 return str(error)
 
-    with ThreadPoolExecutor(2) as pool, check_of_time(LockLost):
+    with ThreadPoolExecutor(2) as pool, timing_check(LockLost):
         outcomes = list(pool.map(request, ["chair", "lamp"], ["lamp", "chair"]))
     errors = [outcome for outcome in outcomes if outcome != "entered"]
     assert errors
@@ -195,7 +195,7 @@ def test_a_wait_for_a_holder_or_for_a_short_pin_goes_on(database, connection):
             lock.verify(connection)
         assert not rival_enters(database, wait=0.3)
         connection.commit()
-        with check_of_time(LockError):
+        with timing_check(LockError):
             assert waiter.result()
 
 

@@ -20,7 +20,7 @@ from redbolt._sql import database as databases
 from redbolt._sql import row
 from redbolt.sql import Lock
 from tests.support.clients import eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 MANUAL = (Path(__file__).parents[2] / "docs/sql.md").read_text()
 
@@ -183,13 +183,13 @@ def test_an_attempt_whose_reply_is_lost_does_not_block_the_lock(database, proxy)
     lock = Lock(proxy.url + ("?sslmode=disable" if database.kind == "postgresql" else ""), "job", 20)
     with lock:
         pass
-    proxy.swallow("down")
+    proxy.blackhole("down")
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
-    with check_of_time():
+    with timing_check():
         assert Lock(database.url, "job").locked()
-    proxy.heal()
-    with check_of_time():
+    proxy.clear_faults()
+    with timing_check():
         assert Lock(database.url, "job").acquire(blocking_timeout=10)
 
 
@@ -207,13 +207,13 @@ def test_each_call_ends_on_a_silent_server(database, proxy):
         with pytest.raises(ReleaseUnconfirmed):
             held.release()
         assert not any(call.exception() is None and call.result() is True for call in calls)
-        with check_of_time():
+        with timing_check():
             assert all(isinstance(call.exception(), NodesUnavailable) for call in calls)
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - began < 4
         with pytest.raises(LockLost, match="could not be renewed"):
             lost.release()
-    proxy.heal()
+    proxy.clear_faults()
     eventually(lambda: not Lock(database.url, "held").locked(), 5, "the release is repeated")
 
 

@@ -14,8 +14,8 @@ from redbolt._sql.database import Database
 from redbolt._sql.priority_lock import PriorityLock, Purpose
 from redbolt.sql import Lock
 from tests.support.clients import eventually
-from tests.support.crowds import Crowd
-from tests.support.time_checks import check_of_time
+from tests.support.many_tasks import ManyTasks
+from tests.support.timing_checks import timing_check
 
 MOST_THREADS = 12  # the workers, that for renewals, and those that connect
 LEASE = 10  # the database then has a second for an answer
@@ -40,24 +40,24 @@ def test_a_line_that_is_longer_than_the_patience_gives_no_error(proxy, api):
     tasks = asyncio.Barrier(60)
     assert not Lock(proxy.url, "first").locked()
     proxy.delay(0.012, 0.012)
-    with check_of_time(LockError):
+    with timing_check(LockError):
         if api == "threads":
             with ThreadPoolExecutor(60) as pool:
                 list(pool.map(in_thread, names(60)))
         else:
-            asyncio.run(Crowd().gather(map(in_task, names(60))))
+            asyncio.run(ManyTasks().gather(map(in_task, names(60))))
         assert proxy.connections <= 2
 
 
 def test_tasks_on_one_name_enter_in_order_and_share_a_few_threads(database):
-    crowd = Crowd()
+    crowd = ManyTasks()
     fences = asyncio.run(crowd.pass_through(partial(redbolt.asyncio.sql.Lock, database.url), ["job"] * 100))
     assert fences == sorted(set(fences))
     assert crowd.threads <= MOST_THREADS
 
 
 def test_tasks_that_wait_for_held_locks_share_a_few_threads(database):
-    crowd = Crowd()
+    crowd = ManyTasks()
     assert asyncio.run(crowd.wait_for_held(partial(redbolt.asyncio.sql.Lock, database.url), names(100))) == 50
     assert crowd.threads <= MOST_THREADS
 
@@ -69,10 +69,10 @@ def test_tasks_do_not_take_turns_in_waiting_for_a_silent_server(proxy):
         with pytest.raises(NodesUnavailable):
             await (lock.locked() if name.endswith("0") else lock.acquire(blocking=False))
 
-    crowd = Crowd()
+    crowd = ManyTasks()
     assert not Lock(proxy.url, "first").locked()
     proxy.hold()
-    with check_of_time(TimeoutError):
+    with timing_check(TimeoutError):
         asyncio.run(asyncio.wait_for(crowd.gather(map(fail, names(200))), 6))
     assert crowd.threads <= MOST_THREADS
 

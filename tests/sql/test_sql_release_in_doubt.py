@@ -10,7 +10,7 @@ from redbolt import ReleaseUnconfirmed
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.row import RowGrant
 from redbolt.sql import Lock
-from tests.support.event_loops import run, soon
+from tests.support.event_loops import eventually_async, run
 
 
 def lose_next_reply(monkeypatch, meanwhile):
@@ -59,12 +59,12 @@ def test_a_release_that_is_cancelled_twice_is_left_to_its_worker(database, monke
 
     async def main():
         task = asyncio.create_task(block())
-        await soon(began.is_set)
+        await eventually_async(began.is_set)
         while task.cancel():
             await asyncio.sleep(0)
         is_abandoned = grants[0].is_abandoned
         may_go_on.set()
-        await soon(lambda: not Lock(database.url, "job").locked())
+        await eventually_async(lambda: not Lock(database.url, "job").locked())
         assert (is_abandoned, grants[0].lost) == (False, "")
 
     monkeypatch.setattr(RowGrant, "release", late_release)

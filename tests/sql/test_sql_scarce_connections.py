@@ -16,7 +16,7 @@ from redbolt.sql import Lock
 from tests.sql.pauses import rest
 from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
-from tests.support.event_loops import run, soon
+from tests.support.event_loops import eventually_async, run
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
@@ -191,7 +191,7 @@ def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(database, 
         async with redbolt.asyncio.sql.Lock(database.url, "order"):
             running = asyncio.gather(*(one() for one in jobs))
             try:
-                await soon(lambda: len(waiting) == len(jobs))
+                await eventually_async(lambda: len(waiting) == len(jobs))
             except BaseException:
                 is_back.set()
                 raise

@@ -17,7 +17,7 @@ from redbolt._sql.postgresql.connection import Connection
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 LEASE = 10  # the database then has a second for an answer
 only_postgresql = pytest.mark.parametrize(
@@ -56,9 +56,9 @@ def test_a_statement_ends_with_its_caller_and_its_connection_is_kept(database):
         for call in (lambda: lock.acquire(blocking=False), lock.locked):
             with pytest.raises(NodesUnavailable):
                 call()
-            with check_of_time():
+            with timing_check():
                 assert not running(database)
-    with check_of_time():
+    with timing_check():
         assert set(sessions) & set(database.sessions())
     assert lock.acquire(blocking_timeout=20)
     lock.release()
@@ -72,7 +72,7 @@ def test_it_also_ends_behind_pgbouncer(database):
         with stall(database):
             with pytest.raises(NodesUnavailable):
                 lock.acquire(blocking=False)
-            with check_of_time():
+            with timing_check():
                 assert not running(database)
         with lock:
             assert lock.owned()
@@ -90,7 +90,7 @@ def test_it_also_ends_when_its_task_is_cancelled(database):
     used(database.url)
     with stall(database):
         asyncio.run(cancel())
-        with check_of_time():
+        with timing_check():
             assert not running(database)
 
 
@@ -159,9 +159,9 @@ def test_a_connection_that_was_forgotten_while_idle_fails_no_call(database, prox
         lock.release()
 
     for link in list(proxy._links):  # new connections work
-        link.mute = True
+        link.drops_replies = True
     clock(1)
-    with check_of_time(LockError):
+    with timing_check(LockError):
         assert getattr(lock, call)() is not False
     assert Lock(database.url, "job").locked() == (call == "acquire")
     with suppress(LockError):
@@ -175,7 +175,7 @@ def test_a_slow_statement_on_an_idle_connection_is_waited_for(database, proxy, c
     assert not lock.locked()
     sessions = database.sessions()
     clock(1)
-    with ThreadPoolExecutor(1) as pool, check_of_time(LockError):
+    with ThreadPoolExecutor(1) as pool, timing_check(LockError):
         with stall(database):
             asked = pool.submit(lock.locked)
             eventually(lambda: (proxy.connections, proxy.open_connections) == (2, 1), 10, "it has looked")

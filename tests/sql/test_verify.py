@@ -19,7 +19,7 @@ import redbolt.asyncio.sql
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.sql import Lock, MultiLock
 from tests.support.clients import eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def is_kept_out(database, name="stock"):
@@ -39,14 +39,14 @@ def test_no_successor_enters_before_the_commit(database):
     lock = Lock(database.url, "stock", 2)
     with closing(database.connect()) as connection:
         assert lock.acquire()
-        with check_of_time(redbolt.LockLost):
+        with timing_check(redbolt.LockLost):
             lock.verify(connection)
         expire(database)
         assert is_kept_out(database)
-        with check_of_time():
+        with timing_check():
             assert not is_kept_out(database, "another")
         connection.commit()
-        with check_of_time():
+        with timing_check():
             assert not is_kept_out(database)
 
 

@@ -15,12 +15,12 @@ import redbolt
 from redbolt import OrderEnded, OrderMismatch, OutOfStock, OverLimit, SetupError
 from redbolt.local import isolated_locks
 from tests.stock.inspection import data
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
 
 
-@each_way
+@each_api
 def test_a_cart_is_taken_whole_or_not_at_all(new_stock, valkey):
     stock = new_stock()
     raw(valkey, "SET", "stock:lamp", 5, "EX", 1000)
@@ -34,7 +34,7 @@ def test_a_cart_is_taken_whole_or_not_at_all(new_stock, valkey):
     assert raw(valkey, "TTL", "stock:lamp") > 0
 
 
-@each_way
+@each_api
 def test_an_id_is_remembered(new_stock, valkey):
     stock, other = new_stock(), new_stock()
     assert stock.add({"chair": 9, 7: 9}, id="delivery") == other.add({"chair": 9, 7: 9}, id="delivery")
@@ -56,7 +56,7 @@ def test_an_id_is_remembered(new_stock, valkey):
     assert 86_000 < raw(valkey, "TTL", "redbolt_stock:{stock:}:order:17") <= 86_400
 
 
-@each_way
+@each_api
 def test_an_id_is_forgotten_after_keep(new_stock, valkey):
     stock = new_stock(keep=timedelta(milliseconds=5))
     stock.add({"chair": 9})
@@ -65,7 +65,7 @@ def test_an_id_is_forgotten_after_keep(new_stock, valkey):
     assert stock.take({"chair": 2}, id="a") == {"chair": 6}
 
 
-@each_way
+@each_api
 def test_a_refusal_does_not_use_up_its_id(new_stock):
     stock = new_stock()
     with pytest.raises(OutOfStock):
@@ -74,7 +74,7 @@ def test_a_refusal_does_not_use_up_its_id(new_stock):
     assert stock.take({"chair": 1}, id="a") == {"chair": 0}
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("state", ["taken", "reserved", "confirmed"])
 def test_cancel_returns_the_goods_once(new_stock, valkey, state):
     stock = new_stock()
@@ -92,7 +92,7 @@ def test_cancel_returns_the_goods_once(new_stock, valkey, state):
         assert caught.value.state == "cancelled"
 
 
-@each_way
+@each_api
 def test_a_cancel_that_overtakes_its_order_stops_it(new_stock):
     stock = new_stock()
     stock.add({"chair": 1})
@@ -104,7 +104,7 @@ def test_a_cancel_that_overtakes_its_order_stops_it(new_stock):
     assert stock.available("chair") == 1
 
 
-@each_way
+@each_api
 def test_a_reservation_ends_by_itself(new_stock):
     stock = new_stock()
     stock.add({"chair": 3})
@@ -121,7 +121,7 @@ def test_a_reservation_ends_by_itself(new_stock):
     assert stock.available("chair") == 0
 
 
-@each_way
+@each_api
 def test_a_customer_gets_no_more_than_the_limit(new_stock):
     stock = new_stock()
     stock.add({"chair": 9, "lamp": 9})
@@ -135,7 +135,7 @@ def test_a_customer_gets_no_more_than_the_limit(new_stock):
     assert stock.take({"chair": 1, "lamp": 3}, customer="ann", limit=3) == {"chair": 3, "lamp": 6}
 
 
-@each_way
+@each_api
 def test_the_log_has_each_change_once(new_stock, valkey):
     stock = new_stock(log="changes")
     stock.add({"chair": 9})
@@ -159,7 +159,7 @@ def test_the_log_has_each_change_once(new_stock, valkey):
     assert int(entries[-2]["until"]) <= int(entries[-1]["until"]) < int(entries[-3]["until"])
 
 
-@each_way
+@each_api
 def test_a_call_is_one_request_that_declares_its_keys(new_stock, valkey):
     stock, cart = new_stock(log="changes", lock="lock:{article}"), {"chair": 1, "lamp": 3}
     stock.add({"chair": 9, "lamp": 20})
@@ -179,7 +179,7 @@ def test_a_call_is_one_request_that_declares_its_keys(new_stock, valkey):
             assert words[0] in declared
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 def test_calls_without_an_id_leave_nothing_that_piles_up(new_stock, valkey):
     new_stock().add({"chair": 300})
@@ -189,7 +189,7 @@ def test_calls_without_an_id_leave_nothing_that_piles_up(new_stock, valkey):
     assert 0 < raw(valkey, "TTL", receipt) <= 600
 
 
-@each_way
+@each_api
 def test_the_largest_cart(new_stock):
     stock = new_stock(lock="lock:{article}")
     cart = {uuid.UUID(int=number): 10**15 - 1 for number in range(1000)}

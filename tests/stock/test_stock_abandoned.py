@@ -6,11 +6,11 @@ import pytest
 
 from redbolt import OrderEnded
 from tests.stock.inspection import HOLDS, STATES, expire, logged, refusal
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
 
-pytestmark = each_way
+pytestmark = each_api
 
 
 def commands_of_a_sale(stock, server):

@@ -6,10 +6,10 @@ import pytest
 
 from redbolt import SetupError
 from tests.stock.inspection import data, refusal
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import raw
 
-pytestmark = each_way
+pytestmark = each_api
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import redis
 
 import redbolt
 from redbolt._stock import changes, profile
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 
@@ -25,7 +25,7 @@ def client(valkey):
         yield made
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("kind", LOCKS)
 def test_a_call_waits_while_the_lock_is_held(new_stock, client, kind):
     stock = new_stock(lock="lock:{article}")
@@ -83,7 +83,7 @@ CHANGES_OF_CHAIRS = {
 """A call, its result, and how many chairs it leaves if the holder of the lock has sold one before."""
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("name", CHANGES_OF_CHAIRS)
 def test_each_change_of_a_count_waits_for_its_lock(shop, new_stock, client, name):
     call, result, chairs = CHANGES_OF_CHAIRS[name]
@@ -105,7 +105,7 @@ def test_each_change_of_a_count_waits_for_its_lock(shop, new_stock, client, name
     assert client.xlen("log") == 4
 
 
-@each_way
+@each_api
 def test_calls_that_leave_a_count_alone_do_not_wait_for_its_lock(shop, new_stock, client):
     hasty = new_stock(lock="lock:{article}", blocking_timeout=0)
     client.set("lock:chair", "token")
@@ -171,7 +171,7 @@ def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind)
         new_stock(lock="lock:{article}").add({"chair": 1})
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
 def test_a_lock_that_is_lost_does_not_hide_the_result(new_stock, valkey, monkeypatch, cart):
     stock = new_stock(lock="lock:{article}")

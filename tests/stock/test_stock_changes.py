@@ -7,10 +7,10 @@ import pytest
 
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit
 from tests.stock.inspection import HOLDS, data, expire, logged, refusal
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 
-pytestmark = each_way
+pytestmark = each_api
 
 ANN = {"customer": "ann", "limit": 3}
 

@@ -18,18 +18,18 @@ from tests.stock.every_call import (
     fill,
     new_prefix,
 )
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
-from tests.support.link import Mark
 from tests.support.proxy import FaultProxy
+from tests.support.proxy_link import StreamEvent
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
 FAULTS = {
     "reset": lambda proxy: proxy.drop_reply(then="reset"),
-    "cut": lambda proxy: proxy.cut_reply(3),
+    "cut": lambda proxy: proxy.truncate_reply(3),
     "timeout of a proxy": lambda proxy: proxy.replace_reply("ERR Connection timed out"),
     "unknown error": lambda proxy: proxy.replace_reply("ERR the backend is gone"),
     "an error like a refusal": lambda proxy: proxy.replace_reply("NOPERM said by a proxy"),
@@ -61,7 +61,7 @@ class ScriptProxy(FaultProxy):
         if flow is link.up and self.keeps_next and b"EVAL" in data:
             self.keeps_next = False
             self.kept = data
-            item = Mark.RESET
+            item = StreamEvent.RESET
         elif flow is link.down and self.stale_reply and b"\r\n1000000" in data:
             item = b"$%d\r\n%b\r\n" % (len(self.stale_reply), self.stale_reply)
             self.stale_reply = b""
@@ -75,8 +75,8 @@ class ScriptProxy(FaultProxy):
         for other in list(self._links):
             if other is not link:
                 self._reset(other)
-        super()._add(link, link.down, Mark.END)
-        self._swallowed.add("up")
+        super()._add(link, link.down, StreamEvent.END)
+        self._blackholed.add("up")
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def configured(node, name, value, usual_value=0):
 
 @pytest.mark.gate
 @pytest.mark.slow
-@each_way
+@each_api
 def test_a_lost_reply_changes_nothing_twice(new_stock, actors, proxy, valkey):
     faults = FAULTS if actors.api == "threads" else {"reset": FAULTS["reset"]}  # the same steps judge a fault
     for name, (call, answer) in CHANGES.items():
@@ -134,7 +134,7 @@ def test_a_lost_reply_adds_one_event_to_the_log(new_stock, proxy, valkey):
         assert raw(valkey, "XLEN", prefix + "log") == events + 1, name
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("name", ["release", "cancel", "change"])
 def test_a_call_of_two_requests_may_lose_the_second_reply(new_stock, proxy, valkey, name):
     call, answer = CHANGES[name]
@@ -148,7 +148,7 @@ def test_a_call_of_two_requests_may_lose_the_second_reply(new_stock, proxy, valk
     assert contents(valkey, "stock:") == expected
 
 
-@each_way
+@each_api
 def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clock):
     stock = new_stock(proxy.url)
     fill(stock)
@@ -168,7 +168,7 @@ def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clo
 # ---- late copies, and answers of other calls ----
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     "sell",
     [
@@ -200,7 +200,7 @@ def test_a_late_copy_does_nothing(new_stock, proxy, valkey, sell):
     assert contents(valkey, "stock:") == before
 
 
-@each_way
+@each_api
 def test_a_late_confirmation_does_nothing(new_stock, proxy, valkey):
     stock = new_stock(proxy.url)
     fill(stock)
@@ -231,7 +231,7 @@ def test_a_late_copy_of_a_change_that_was_made_does_nothing(new_stock, proxy, va
         assert contents(valkey, prefix) == before, name
 
 
-@each_way
+@each_api
 def test_the_receipt_of_another_call_is_not_taken_for_the_answer(new_stock, proxy):
     """Behind a proxy with several connections to a server, the receipt may be read before it is written."""
     stale = b"%d DONE%b" % (10**14 - 1, b" 7" * len(MANY))
@@ -260,10 +260,10 @@ def test_the_receipt_of_another_call_is_not_taken_for_the_answer(new_stock, prox
 
 
 @pytest.mark.timing
-@each_way
+@each_api
 def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
     valkey.kill()
-    with check_of_time(OutcomeUnknown), pytest.raises(NodesUnavailable, match="stock:"):
+    with timing_check(OutcomeUnknown), pytest.raises(NodesUnavailable, match="stock:"):
         new_stock(node_timeout=0.2).take({"chair": 1})
 
 
@@ -308,7 +308,7 @@ def test_a_server_that_refuses_writes_has_changed_nothing(engine_kind, node, cod
             assert contents(node, "stock:") == before, name
 
 
-@each_way
+@each_api
 @pytest.mark.usefixtures("no_patience")
 @pytest.mark.parametrize("cause", ["a write fails", "WAIT is not permitted"])
 def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, valkey, monkeypatch, cause):

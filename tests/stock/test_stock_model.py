@@ -9,10 +9,10 @@ import pytest
 import redbolt
 from redbolt import OrderEnded, OrderMismatch
 from redbolt._stock import profile
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
-from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, shown
+from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, reported_count
 
 HOLDS = "redbolt_stock:{stock:}:holds"
 STATES = "redbolt_stock:{stock:}:articles"
@@ -99,7 +99,7 @@ class Comparison:
         events = len(self.model.events)
         actual = outcome(self._stock, name, arguments)
         if name == "change" and actual == (redbolt.SetupError, None, None):
-            assert self._clock.ms < entry.ends <= self._latest_ms
+            assert self._clock.ms < entry.expires_ms <= self._latest_ms
             return
 
         assert actual == outcome(self.model, name, arguments), (name, arguments)
@@ -119,7 +119,7 @@ class Comparison:
         """While the clock is behind, a reservation may count from any time that the stock has seen."""
         ends = (self._stock.order(id).until - EPOCH) // MILLISECOND
         assert self._clock.ms <= ends - 1000 * ttl <= self._latest_ms
-        self.model.entries[id].ends = ends
+        self.model.entries[id].expires_ms = ends
 
 
 @pytest.mark.parametrize("setback_ms", [0, pytest.param(20_000, marks=pytest.mark.slow)])
@@ -146,7 +146,7 @@ def test_it_agrees_with_a_model(server_clock, node, chance, options, setback_ms)
     assert_no_holds_stay(stock, node, articles)
 
 
-@each_way
+@each_api
 def test_each_engine_agrees_for_threads_and_tasks(new_stock, server_clock, chance):
     comparison = Comparison(new_stock(), server_clock, chance)
     comparison.run(150)
@@ -189,7 +189,7 @@ def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance
             shelf = shelf_after(shelf, name, arguments, before, id and stock.order(id))
 
         for article, (available, reserved) in stock.counts(calls.articles).items():
-            assert available == shown(shelf[article] - reserved, reserved), (name, arguments)
+            assert available == reported_count(shelf[article] - reserved, reserved), (name, arguments)
 
     server_clock.ms += 600_000
     assert stock.counts(calls.articles) == {article: (shelf[article], 0) for article in calls.articles}

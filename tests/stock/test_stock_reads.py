@@ -8,11 +8,11 @@ import pytest
 
 from redbolt import Count, Order
 from tests.stock.inspection import data, expire
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
 
-pytestmark = each_way
+pytestmark = each_api
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from tests.stock.every_call import (
     fill,
     new_prefix,
 )
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
 from tests.support.requests import InBackground
@@ -48,7 +48,7 @@ def use_all(new_stock):
 # ---- replicas ----
 
 
-@each_way
+@each_api
 def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
     raw(servers[0], "FLUSHALL")
     patient, hasty = (new_stock(servers[0].url, replicas=1, replica_timeout=limit) for limit in (10, 0.01))
@@ -108,7 +108,7 @@ def cluster():
 
 
 @pytest.mark.slow
-@each_way
+@each_api
 def test_in_a_cluster(new_stock, actors, cluster):
     name = f"{actors.api} {actors.engine_kind}"
     tag = f"{{{name}}}"

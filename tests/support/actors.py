@@ -1,7 +1,7 @@
-"""Threads or tasks that a test tells, one call at a time, what to do with a lock.
+"""Actors: threads or tasks that run the lock calls of a test, one call at a time.
 
-A test either names its actors (`Actors.new`), or makes its locks from `Actors.classes`: then each of its
-threads has an actor, and the test reads like one for threads.
+A test either creates actors explicitly (`Actors.new`), or creates its locks from `Actors.classes`. In the
+second case each test thread gets an implicit actor, so the test reads like synchronous code.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from redbolt.local import LocalNode
 from .async_in_thread import LoopThread
 from .clients import SLACK, eventually, raw
 from .event_loops import assert_idle, new_loop
-from .owners import Done, Owner, TaskOwner, ThreadOwner
+from .owners import CallResult, Owner, TaskOwner, ThreadOwner
 
 __all__ = [
-    "LIMIT",
-    "WAYS",
+    "APIS",
+    "NODE_TIMEOUT",
     "Actor",
     "Actors",
-    "actors_anywhere",
+    "actors_on_each_server",
     "actors_on_valkey",
-    "each_way",
-    "each_way_and_loop",
+    "each_api",
+    "each_api_and_loop",
 ]
 
-WAYS = ("threads", "tasks")
-LIMIT = 2.0 * SLACK
-"""The time limit per node, in seconds, that `Actors.lock_on` sets by default."""
+APIS = ("threads", "tasks")
+NODE_TIMEOUT = 2.0 * SLACK
+"""The default node timeout of `Actors.lock_on`, in seconds."""
 
-each_way = pytest.mark.parametrize("actors", WAYS, indirect=True)
+each_api = pytest.mark.parametrize("actors", APIS, indirect=True)
 """Decorator: run a test with threads and with tasks. Without it, the fixture ``actors`` has threads."""
-each_way_and_loop = pytest.mark.parametrize("actors", [*WAYS, "uvloop"], indirect=True)
-"""The same, and also with tasks on uvloop."""
+each_api_and_loop = pytest.mark.parametrize("actors", [*APIS, "uvloop"], indirect=True)
+"""Decorator: run a test with threads, with tasks on asyncio, and with tasks on uvloop."""
 
 
 class Actor:
@@ -56,14 +56,14 @@ class Actor:
         """Begin a call; returns a future with its result."""
         outcome: Future[Any] = Future()
 
-        def end(done: Future[Done]) -> None:
+        def set_outcome(done: Future[CallResult]) -> None:
             error = done.exception()
             if error is None:
                 outcome.set_result(done.result().result)
             else:
                 outcome.set_exception(error)
 
-        self._owner.start(call).add_done_callback(end)
+        self._owner.start(call).add_done_callback(set_outcome)
         return outcome
 
     def do(self, call: Callable[[], Any]) -> Any:
@@ -75,7 +75,7 @@ class Actors:
     """Makes actors, and locks for them, on one server.
 
     Args:
-        api: one of `WAYS`.
+        api: one of `APIS`.
         engine_kind: the kind of engine.
         server: where the locks of `lock` and `latch` are.
         loop_kind: the event loop of the tasks of `do`.
@@ -86,25 +86,27 @@ class Actors:
     ) -> None:
         self.api, self.engine_kind, self.server = api, engine_kind, server
         self._owners = ExitStack()
-        self._loop_kind, self._loop, self._starting = loop_kind, None, threading.Lock()
-        self._of_thread = threading.local()
+        self._loop_kind, self._loop, self._start_lock = loop_kind, None, threading.Lock()
+        self._thread_local = threading.local()
 
     @property
     def classes(self) -> Any:
-        """The API classes. The objects of those for tasks make each call through `do`."""
-        return redbolt if self.api == "threads" else _Classes(self)
+        """The lock classes of the selected API. Instances of the asyncio classes run each call
+        through `do`.
+        """
+        return redbolt if self.api == "threads" else _AsyncioClasses(self)
 
     def do(self, call: Callable[[], Any]) -> Any:
-        """Make a call by the actor of this thread: the thread itself, or a task that ends with it."""
+        """Run a call in this thread's actor: the thread itself, or a task that ends with the thread."""
         if self.api == "threads":
             return call()
-        if not hasattr(self._of_thread, "actor"):
-            with self._starting:
+        if not hasattr(self._thread_local, "actor"):
+            with self._start_lock:
                 self._loop = self._loop or self._start_loop()
                 owner = self._owners.enter_context(TaskOwner(self._loop))
-                actor = self._of_thread.actor = Actor(owner)
+                actor = self._thread_local.actor = Actor(owner)
                 self._owners.callback(weakref.finalize(actor, owner.end).detach)
-        return self._of_thread.actor.do(call)
+        return self._thread_local.actor.do(call)
 
     def lock_on(
         self,
@@ -117,9 +119,9 @@ class Actors:
         """A lock from `classes`: by default a `Lock` for one URL, and a `RedLock` for several."""
         urls = [urls] if isinstance(urls, str) else urls
         lock_type = lock_type or ("Lock" if len(urls) == 1 else "RedLock")
-        options = {"engine": self.engine_kind, "node_timeout": LIMIT, **options}
-        where = urls if lock_type.endswith("RedLock") else urls[0]
-        return getattr(self.classes, lock_type)(where, name, timeout, **options)
+        options = {"engine": self.engine_kind, "node_timeout": NODE_TIMEOUT, **options}
+        servers = urls if lock_type.endswith("RedLock") else urls[0]
+        return getattr(self.classes, lock_type)(servers, name, timeout, **options)
 
     def _start_loop(self) -> LoopThread:
         loop = new_loop(self._loop_kind)
@@ -161,49 +163,53 @@ class Actors:
         self._owners.close()
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=APIS)
 def actors_on_valkey(request: pytest.FixtureRequest, engine_kind: str, valkey: LocalNode) -> Iterator[Actors]:
-    """Threads and tasks in turn, on an empty server, for each engine. A module may name it ``actors``."""
-    with closing(Actors(request.param, engine_kind, valkey)) as made:
-        yield made
+    """Actors for each API and each engine, on an empty server. A module may import it as ``actors``."""
+    with closing(Actors(request.param, engine_kind, valkey)) as actors:
+        yield actors
 
 
-@pytest.fixture(params=WAYS)
-def actors_anywhere(request: pytest.FixtureRequest, engine_kind: str, node: LocalNode) -> Iterator[Actors]:
-    """The same for each kind of server."""
-    with closing(Actors(request.param, engine_kind, node)) as made:
-        yield made
+@pytest.fixture(params=APIS)
+def actors_on_each_server(
+    request: pytest.FixtureRequest, engine_kind: str, node: LocalNode
+) -> Iterator[Actors]:
+    """Like `actors_on_valkey`, but on each kind of server."""
+    with closing(Actors(request.param, engine_kind, node)) as actors:
+        yield actors
 
 
-class _Classes:
+class _AsyncioClasses:
     """The classes of `redbolt.asyncio`, whose objects are used through actors."""
 
     def __init__(self, actors: Actors) -> None:
         self._actors = actors
 
-    def __getattr__(self, name: str) -> Callable[..., _Acted]:
+    def __getattr__(self, name: str) -> Callable[..., _ActorProxy]:
         make = getattr(redbolt.asyncio, name)
-        return lambda *arguments, **options: _Acted(self._actors, make(*arguments, **options))
+        return lambda *arguments, **options: _ActorProxy(self._actors, make(*arguments, **options))
 
 
-class _Acted:
-    """An object for tasks. The actor of the calling thread reads its attributes and awaits its methods."""
+class _ActorProxy:
+    """Wraps an asyncio object. The calling thread's actor reads its attributes and awaits its methods."""
 
     def __init__(self, actors: Actors, target: Any) -> None:
         self._actors, self._target = actors, target
-        self._blocks: dict[int, list[Any]] = {}  # those that are open, for each thread
+        self._blocks: dict[int, list[Any]] = {}  # the open blocks, by thread ID
 
     def __getattr__(self, name: str) -> Any:
-        found = self._actors.do(partial(getattr, self._target, name))
-        if callable(found):
-            return lambda *arguments, **options: self._actors.do(partial(found, *arguments, **options))
-        return _Acted(self._actors, found) if isinstance(found, redbolt.asyncio.Lost) else found
+        attribute = self._actors.do(partial(getattr, self._target, name))
+        if callable(attribute):
+            return lambda *arguments, **options: self._actors.do(partial(attribute, *arguments, **options))
+        return (
+            _ActorProxy(self._actors, attribute) if isinstance(attribute, redbolt.asyncio.Lost) else attribute
+        )
 
     def __repr__(self) -> str:
         return repr(self._target)
 
     def __enter__(self) -> Any:
-        block = _statement(self._target)
+        block = _async_with(self._target)
         entered = self._actors.do(block.__aenter__)
         self._blocks.setdefault(threading.get_ident(), []).append(block)
         return self if entered is self._target else entered
@@ -214,7 +220,7 @@ class _Acted:
 
 
 @asynccontextmanager
-async def _statement(lock: Any) -> Any:
+async def _async_with(lock: Any) -> Any:
     """A real ``async with`` statement, with a frame of its own, as users write it."""
     async with lock as entered:
         yield entered

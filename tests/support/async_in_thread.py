@@ -14,7 +14,7 @@ from .clients import SLACK
 __all__ = ["LoopThread"]
 
 T = TypeVar("T")
-_LIMIT = 60.0 * SLACK
+_TIMEOUT = 60.0 * SLACK
 
 
 class LoopThread:
@@ -22,17 +22,17 @@ class LoopThread:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop or asyncio.new_event_loop()
-        self._complaints: list[dict[str, Any]] = []
-        self._loop.set_exception_handler(lambda _, context: self._complaints.append(context))
+        self._loop_errors: list[dict[str, Any]] = []
+        self._loop.set_exception_handler(lambda _, context: self._loop_errors.append(context))
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
     def do(self, call: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the loop and return its result."""
-        return asyncio.run_coroutine_threadsafe(call, self._loop).result(_LIMIT)
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result(_TIMEOUT)
 
     def soon(self, call: Callable[..., object], *arguments: Any) -> None:
-        """Let the loop make a call, and do not wait for that."""
+        """Schedule a call in the loop without waiting for it."""
         self._loop.call_soon_threadsafe(call, *arguments)
 
     def close(self) -> None:
@@ -43,4 +43,4 @@ class LoopThread:
         self.soon(self._loop.stop)
         self._thread.join()
         self._loop.close()
-        assert not self._complaints, self._complaints
+        assert not self._loop_errors, self._loop_errors

@@ -7,7 +7,7 @@ import redis
 
 @contextmanager
 def client_limit(url, room=0):
-    """Leave room for so many more connections. Yields a client that is connected already."""
+    """Let the server accept only ``room`` more connections. Yield a client that is already connected."""
     with redis.Redis.from_url(url, single_connection_client=True) as admin:
         before = admin.config_get("maxclients")["maxclients"]
         admin.config_set("maxclients", admin.info("clients")["connected_clients"] + room if room else 1)

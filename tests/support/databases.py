@@ -21,30 +21,32 @@ from .clients import eventually
 from .optional_programs import find_program
 from .ports import free_port
 
-AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}  # they refuse to run as root
+# The servers refuse to run as root.
+AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}
 
 
 def program(name, package):
     """The path of a program. Without it the test is skipped; in CI that is an error."""
     if found := find_program(name):
         return found
-    why = f"{name} is not installed (Debian: apt-get install {package})"
+    reason = f"{name} is not installed (Debian: apt-get install {package})"
     if os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"):
-        raise RuntimeError(why)
-    pytest.skip(why)
+        raise RuntimeError(reason)
+    pytest.skip(reason)
 
 
 def _initdb():
-    """Its folder has the other programs of PostgreSQL."""
+    """The path of ``initdb``. The other PostgreSQL programs are in the same folder."""
     return Path(os.environ.get("REDBOLT_TEST_INITDB") or program("initdb", "postgresql")).resolve()
 
 
 class Server:
-    """A context manager."""
+    """A database server process that runs for the duration of a ``with`` block."""
 
     def __init__(self):
         self.port, self.process = free_port(), None
-        self._folder = tempfile.TemporaryDirectory(dir="/tmp" if AS_USER else None)  # root's may be private
+        # Root's TMPDIR may be private.
+        self._folder = tempfile.TemporaryDirectory(dir="/tmp" if AS_USER else None)
         self.home = Path(self._folder.name)
         if AS_USER:
             shutil.chown(self.home, **AS_USER)
@@ -77,20 +79,20 @@ class Server:
         assert self._popen(*command).wait() == 0, (self.home / "log").read_text()
 
     def start(self):
-        def answers():
+        def is_ready():
             assert self.process.poll() is None, (self.home / "log").read_text()
             with suppress(OSError, psycopg.OperationalError, pymysql.OperationalError):
                 return self.admin("SELECT 1")
 
         self.process = self._popen(*self.command)
-        eventually(answers, 120, "the database answers")
+        eventually(is_ready, 120, "the database answers")
 
     def crash(self):
-        self.process.send_signal(self.fatal)
+        self.process.send_signal(self.crash_signal)
         self.process.wait()
 
     def admin(self, statement, *values):
-        """Run a statement with all rights, and return its rows."""
+        """Run a statement as the administrator, and return its rows."""
         with closing(self.connect(admin=True, autocommit=True)) as connection:
             cursor = connection.cursor()
             cursor.execute(statement, values or None)
@@ -98,7 +100,7 @@ class Server:
 
 
 class PostgreSQL(Server):
-    kind, fatal, _database = "postgresql", signal.SIGQUIT, "postgres"  # it ends without a checkpoint
+    kind, crash_signal, _database = "postgresql", signal.SIGQUIT, "postgres"  # SIGQUIT skips the checkpoint
     now = "extract(epoch FROM statement_timestamp())"
 
     def __init__(self, fsync=False, options=()):
@@ -155,16 +157,16 @@ class Standby(PostgreSQL):
         self._wait_for_replication([("streaming", "async")])
 
     def _wait_for_replication(self, wanted):
-        question = "SELECT state, sync_state FROM pg_stat_replication"
-        eventually(lambda: self.primary.admin(question) == wanted, 30, f"the replication is {wanted}")
+        query = "SELECT state, sync_state FROM pg_stat_replication"
+        eventually(lambda: self.primary.admin(query) == wanted, 30, f"the replication is {wanted}")
 
     def catch_up(self):
         [(position,)] = self.primary.admin("SELECT pg_current_wal_lsn()")
-        question = "SELECT 1 WHERE pg_last_wal_replay_lsn() >= %s"
-        eventually(lambda: self.admin(question, position), 30, "the standby has caught up")
+        query = "SELECT 1 WHERE pg_last_wal_replay_lsn() >= %s"
+        eventually(lambda: self.admin(query, position), 30, "the standby has caught up")
 
     def fall_behind(self):
-        """Receive nothing from now on."""
+        """Stop replicating from the primary."""
         self.configure("primary_conninfo", "")
         self._wait_for_replication([])
 
@@ -173,15 +175,15 @@ class Standby(PostgreSQL):
         self._wait_for_replication([("streaming", "sync")])
 
     def take_over(self):
-        """Crash the primary, and be promoted."""
+        """Crash the primary, and promote this standby."""
         self.primary.crash()
         assert self.admin("SELECT pg_promote()") == [(True,)]
 
 
 class PgBouncer(Server):
-    """Has four connections to the server, which is fewer than it has clients."""
+    """A pooler with four server connections, which is fewer than it has clients."""
 
-    kind, fatal = "postgresql", signal.SIGKILL
+    kind, crash_signal = "postgresql", signal.SIGKILL
 
     def __init__(self, server, databases="[databases]\nshop = host=db\n", mode="transaction"):
         """In the section ``databases``, ``host=db`` stands for the server."""
@@ -207,7 +209,7 @@ class PgBouncer(Server):
 
 
 class MariaDB(Server):
-    kind, fatal, _database = "mysql", signal.SIGKILL, None
+    kind, crash_signal, _database = "mysql", signal.SIGKILL, None
     now = "UNIX_TIMESTAMP(NOW(6))"
 
     def __init__(self, fsync=False, options=()):
@@ -247,9 +249,9 @@ class MariaDB(Server):
         connection = pymysql.connect(
             user="root", ssl_disabled=True, defer_connect=True, autocommit=autocommit, **settings
         )
-        with socket.socket(socket.AF_UNIX) as link:  # PyMySQL would leave its own open if this fails
-            link.connect(f"{self.home}/socket")
-            connection.connect(link.dup())
+        with socket.socket(socket.AF_UNIX) as sock:  # PyMySQL leaks its own socket if the connect fails
+            sock.connect(f"{self.home}/socket")
+            connection.connect(sock.dup())
         return connection
 
     def sessions(self):
@@ -259,7 +261,7 @@ class MariaDB(Server):
 
     def end_sessions(self):
         for session in self.sessions():
-            with suppress(pymysql.Error):  # it has just ended
+            with suppress(pymysql.Error):  # the session has just ended
                 self.admin(f"KILL {session}")
 
 

@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 __all__ = ["ROOT", "Block", "Runner", "block_with", "blocks"]
 
 ROOT = Path(__file__).parents[2]
-FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+CODE_FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 HOSTS = {"localhost:6379": 0, "a": 0, "b": 1, "c": 2}
 REAL_PORT = 6379
-LIMIT = 60  # seconds per block
+BLOCK_TIMEOUT = 60  # seconds per block
 
 
 class Block(NamedTuple):
@@ -46,7 +46,7 @@ class Block(NamedTuple):
 def blocks(page: str) -> Iterator[Block]:
     """All code blocks of a page; its path is relative to the root of the repository."""
     text = (ROOT / page).read_text()
-    for found in FENCE.finditer(text):
+    for found in CODE_FENCE.finditer(text):
         yield Block(page, text.count("\n", 0, found.start()) + 1, found[1], found[2])
 
 
@@ -148,7 +148,7 @@ def _main() -> None:
         with tempfile.TemporaryFile("w+") as output:
             child = os.fork()
             if child == 0:
-                signal.alarm(LIMIT)
+                signal.alarm(BLOCK_TIMEOUT)
                 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
                 os.dup2(output.fileno(), 1)
                 os.dup2(output.fileno(), 2)

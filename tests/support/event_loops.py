@@ -22,9 +22,9 @@ from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
 
 from .clients import SLACK, HasAddress, raw
-from .requests import KEY, LIMIT, TOKEN
-from .scripted import Peer, ScriptedNode
-from .time_checks import Late, check_of_time
+from .requests import KEY, REQUEST_TIMEOUT, TOKEN
+from .scripted_node import Peer, ScriptedNode
+from .timing_checks import TimingFailure, timing_check
 
 try:
     import uvloop
@@ -34,8 +34,26 @@ else:
     uvloop.new_event_loop().close()  # opens uvloop's process-wide descriptors before any test
 
 __all__ = [
-    "LOOPS", "Asked", "Asker", "Witness", "assert_idle", "awaited", "gone", "leave_open", "names", "nanos",
-    "new_loop", "on_linux", "on_loop", "packets", "retire", "run", "soon", "this_task", "thread_try", "turns",
+    "LOOPS",
+    "LoopClient",
+    "LoopRequest",
+    "RecordingAdapter",
+    "assert_idle",
+    "attempt_in_thread",
+    "awaited",
+    "close_client_and_engine",
+    "eventually_async",
+    "new_loop",
+    "on_linux",
+    "on_loop",
+    "packet_count",
+    "received_commands",
+    "run",
+    "run_and_leave_open",
+    "run_loop_iterations",
+    "scaled_ns",
+    "this_task",
+    "wait_until_keys_gone",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -44,11 +62,11 @@ LOOPS = ("asyncio", "uvloop")
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the packets of a connection")
 
-_askers: list[Asker] = []
+_clients: list[LoopClient] = []
 
 
 class _CheckingLoop(asyncio.SelectorEventLoop):
-    """Makes the checks of debug mode, but does not say so: the library treats it as in production."""
+    """Runs the checks of debug mode but reports it as off, so that the library behaves as in production."""
 
     def get_debug(self) -> bool:
         return False
@@ -73,27 +91,27 @@ def run(main: Callable[[], Coroutine[Any, Any, T]], loop_kind: str = "asyncio", 
         loop_kind: one of `LOOPS`.
         limit: seconds (x SLACK) after which the coroutine is cancelled and TimeoutError is raised.
     """
-    complaints: list[dict[str, Any]] = []
+    loop_errors: list[dict[str, Any]] = []
     with asyncio.Runner(debug=True, loop_factory=lambda: new_loop(loop_kind)) as runner:
         loop = runner.get_loop()
         loop.slow_callback_duration = 3600.0  # the machine may be slow
-        loop.set_exception_handler(lambda _, context: complaints.append(context))
-        result = runner.run(_to_its_end(main, limit))
-    assert not complaints, complaints
+        loop.set_exception_handler(lambda _, context: loop_errors.append(context))
+        result = runner.run(_run_and_check(main, limit))
+    assert not loop_errors, loop_errors
     return result
 
 
-async def _to_its_end(main: Callable[[], Coroutine[Any, Any, T]], limit: float) -> T:
+async def _run_and_check(main: Callable[[], Coroutine[Any, Any, T]], limit: float) -> T:
     try:
         result = await asyncio.wait_for(main(), limit * SLACK)
     finally:
-        askers = list(_askers)
-        _askers.clear()
-        for asker in askers:
-            asker.close()
-    for asker in askers:
-        assert not asker.host.heard, f"it is still listened to: {asker.host.heard}"
-        assert not asker.host.faults, asker.host.faults
+        clients = list(_clients)
+        _clients.clear()
+        for client in clients:
+            client.close()
+    for client in clients:
+        assert not client.adapter.watched, f"it is still listened to: {client.adapter.watched}"
+        assert not client.adapter.faults, client.adapter.faults
     await assert_idle()
     return result
 
@@ -106,14 +124,14 @@ async def assert_idle() -> None:
         assert len(selector.get_map()) == 1, "only the loop's own bell is left"
 
 
-def leave_open(main: Callable[[], Coroutine[Any, Any, T]], loop_kind: str = "asyncio") -> T:
+def run_and_leave_open(main: Callable[[], Coroutine[Any, Any, T]], loop_kind: str = "asyncio") -> T:
     """Run a coroutine in a loop, and close the loop while its connections are open. The test closes them."""
     loop = new_loop(loop_kind)
     try:
         return loop.run_until_complete(main())
     finally:
         loop.close()
-        _askers.clear()
+        _clients.clear()
 
 
 def on_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -126,13 +144,13 @@ def on_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
     return call
 
 
-async def soon(predicate: Callable[[], T], timeout: float = 5.0, what: str = "") -> T:
+async def eventually_async(predicate: Callable[[], T], timeout: float = 5.0, what: str = "") -> T:
     """Like `eventually`, but the event loop runs while it waits."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout * SLACK
-    pause = 0.001
+    interval = 0.001
     while True:
-        late = loop.time() >= deadline
+        is_overdue = loop.time() >= deadline
         last: object
         try:
             result = predicate()
@@ -141,29 +159,29 @@ async def soon(predicate: Callable[[], T], timeout: float = 5.0, what: str = "")
             last = repr(result)
         except AssertionError as error:
             last = error
-        if late:
-            raise Late(f"not within {timeout * SLACK:g} s: {what or predicate}; at last {last}")
-        await asyncio.sleep(pause)
-        pause = min(pause * 1.5, 0.02)
+        if is_overdue:
+            raise TimingFailure(f"not within {timeout * SLACK:g} s: {what or predicate}; at last {last}")
+        await asyncio.sleep(interval)
+        interval = min(interval * 1.5, 0.02)
 
 
-async def turns(count: int = 3) -> None:
+async def run_loop_iterations(count: int = 3) -> None:
     """Let the loop run ``count`` iterations."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def gone(servers: Iterable[HasAddress], *keys: bytes, timeout: float = 2.0) -> None:
+async def wait_until_keys_gone(servers: Iterable[HasAddress], *keys: bytes, timeout: float = 2.0) -> None:
     """Wait until no server has one of these keys (default: any key)."""
     servers = list(servers)
 
-    def clean() -> bool:
+    def are_gone() -> bool:
         found = {server.url: raw(server, "KEYS", "*") for server in servers}
-        left = {url: [key for key in there if not keys or key in keys] for url, there in found.items()}
+        left = {url: [key for key in stored if not keys or key in keys] for url, stored in found.items()}
         assert not any(left.values()), str(left)
         return True
 
-    await soon(clean, timeout, "the keys are gone")
+    await eventually_async(are_gone, timeout, "the keys are gone")
 
 
 def this_task() -> asyncio.Task[Any]:
@@ -173,56 +191,56 @@ def this_task() -> asyncio.Task[Any]:
 
 
 async def awaited(result: T | Awaitable[T]) -> T:
-    """The result of a call that is either for threads or for tasks."""
+    """Return the result of a synchronous or asynchronous call, awaiting it if necessary."""
     return await result if inspect.isawaitable(result) else result
 
 
-def packets(peer: Peer) -> int:
+def packet_count(peer: Peer) -> int:
     """The number of packets with data that a connection has received: `tcpi_data_segs_in` of its tcp_info."""
     info = peer._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)
     (count,) = struct.unpack_from("I", info, 152)
     return int(count)
 
 
-def names(node: ScriptedNode, connection: int | None = None) -> list[str]:
+def received_commands(node: ScriptedNode, connection: int | None = None) -> list[str]:
     """The names of the commands that a node has received, on all connections or on one."""
-    return [one.name for one in node.received() if connection in (None, one.connection)]
+    return [received.name for received in node.received() if connection in (None, received.connection)]
 
 
-class Witness(LoopAdapter):
+class RecordingAdapter(LoopAdapter):
     """The library's loop adapter, which also records the calls of the loop connections.
 
     Attributes:
         flushes: the number of calls of `flush_soon`.
-        looks: the times that `run_timers_by` was called with, by the library's clock.
-        listens: the arguments of each call of `listen`: node, descriptor and events.
-        heard: the watched descriptor of each node, with the inode of its socket.
+        timer_deadlines: the times that `run_timers_by` was called with, by the library's clock.
+        listen_calls: the arguments of each call of `listen`: node, descriptor and events.
+        watched: the watched descriptor of each node, with the inode of its socket.
         events: the events that were reported.
         faults: errors of the loop connections.
         on_event: called with each event.
     """
 
     def __init__(self, loop: event_loop.Loop) -> None:
-        super().__init__(loop, self._note)
+        super().__init__(loop, self._record_event)
         self.flushes = 0
-        self.looks: list[int] = []
-        self.listens: list[tuple[int, int, int]] = []
-        self.heard: dict[int, tuple[int, int]] = {}
+        self.timer_deadlines: list[int] = []
+        self.listen_calls: list[tuple[int, int, int]] = []
+        self.watched: dict[int, tuple[int, int]] = {}
         self.events: list[Event] = []
         self.faults: list[str] = []
         self.on_event: Callable[[Event], object] = lambda event: None
 
     def listen(self, index: int, fd: int, events: int) -> None:
-        self.listens.append((index, fd, events))
-        known = self.heard.get(index)
-        if known is not None and known != (fd, _socket_of(fd)):
+        self.listen_calls.append((index, fd, events))
+        known = self.watched.get(index)
+        if known is not None and known != (fd, _inode_of(fd)):
             self.faults.append(
                 f"descriptor {known[0]} of node {index} was closed, or left, while listened to"
             )
         if events:
-            self.heard[index] = fd, _socket_of(fd)
+            self.watched[index] = fd, _inode_of(fd)
         else:
-            self.heard.pop(index, None)
+            self.watched.pop(index, None)
         super().listen(index, fd, events)
 
     def flush_soon(self) -> None:
@@ -230,23 +248,23 @@ class Witness(LoopAdapter):
         super().flush_soon()
 
     def run_timers_by(self, due_ns: int) -> None:
-        self.looks.append(due_ns)
+        self.timer_deadlines.append(due_ns)
         super().run_timers_by(due_ns)
 
-    def _note(self, what: int, index: int, mark: int, value: int, /) -> None:
+    def _record_event(self, what: int, index: int, mark: int, value: int, /) -> None:
         event = what, index, mark, value
         self.events.append(event)
         self.on_event(event)
 
-    async def told(self, count: int = 1, timeout: float = 5.0) -> list[Event]:
+    async def wait_for_events(self, count: int = 1, timeout: float = 5.0) -> list[Event]:
         """Wait until ``count`` events were reported; returns all events and clears the list."""
-        await soon(lambda: len(self.events) >= count, timeout, f"{count} events come")
+        await eventually_async(lambda: len(self.events) >= count, timeout, f"{count} events come")
         events = self.events[:]
         self.events.clear()
         return events
 
 
-def _socket_of(fd: int) -> int:
+def _inode_of(fd: int) -> int:
     """The inode of a socket, which no other open socket has; 0 if the descriptor is closed."""
     try:
         return os.fstat(fd).st_ino
@@ -254,22 +272,22 @@ def _socket_of(fd: int) -> int:
         return 0
 
 
-class Asked:
+class LoopRequest:
     """A request on loop connections; await it to get the votes."""
 
     def __init__(self, votes: Votes, future: Future[Any], tries: bool) -> None:
         self.votes = votes
         self.future = future
-        self._tries = tries
+        self._is_attempt = tries
 
     def __await__(self) -> Generator[Any, None, Votes]:
         result = yield from self.future.__await__()
-        expected = self.votes.verdict == GRANTED if self._tries else None
+        expected = self.votes.verdict == GRANTED if self._is_attempt else None
         assert result is expected, f"the future says {result}, the votes {expected}"
         return self.votes
 
 
-class Asker:
+class LoopClient:
     """Loop connections of the running event loop; they are closed when the test ends.
 
     Args:
@@ -277,16 +295,16 @@ class Asker:
         tracking: True or False for a key tracker, as for `Engine.loop_connections`; default None: no tracker.
 
     Attributes:
-        line: the loop connections.
-        host: their loop adapter.
+        connections: the loop connections.
+        adapter: their loop adapter.
     """
 
     def __init__(self, engine: Engine, tracking: bool | None = None) -> None:
         self.engine = engine
-        self.host = Witness(event_loop.current())
-        self.line = engine.loop_connections(self.host, tracking)
-        self.host.attach(self.line)
-        _askers.append(self)
+        self.adapter = RecordingAdapter(event_loop.current())
+        self.connections = engine.loop_connections(self.adapter, tracking)
+        self.adapter.attach(self.connections)
+        _clients.append(self)
 
     def attempt(
         self,
@@ -295,26 +313,26 @@ class Asker:
         *,
         lease: float = 10.0,
         quorum: int | None = None,
-        limit: float = LIMIT,
-        **more: Any,
-    ) -> Asked:
+        limit: float = REQUEST_TIMEOUT,
+        **options: Any,
+    ) -> LoopRequest:
         """Try once to acquire a lock. Times are in seconds (``limit`` x SLACK); default quorum: majority."""
         votes = self.engine.votes()
         lease_ms = round(lease * 1000)
-        future = self.line.attempt(
+        future = self.connections.attempt(
             votes,
             key,
             token,
             Settings(
                 lease_ms,
-                self._needed(quorum),
+                self._quorum_or_majority(quorum),
                 drift_ns(lease_ms, 0.01),
-                nanos(limit),
-                more.pop("command", ACQUIRE),
+                scaled_ns(limit),
+                options.pop("command", ACQUIRE),
             ),
-            **more,
+            **options,
         )
-        return Asked(votes, future, True)
+        return LoopRequest(votes, future, True)
 
     def ask(
         self,
@@ -322,50 +340,52 @@ class Asker:
         *args: bytes,
         key: bytes = KEY,
         quorum: int | None = None,
-        limit: float = LIMIT,
-        **more: Any,
-    ) -> Asked:
+        limit: float = REQUEST_TIMEOUT,
+        **options: Any,
+    ) -> LoopRequest:
         """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
         votes = self.engine.votes()
-        future = self.line.request(
-            votes, command, key, args, self._needed(quorum), nanos(limit), **more
+        future = self.connections.request(
+            votes, command, key, args, self._quorum_or_majority(quorum), scaled_ns(limit), **options
         )  # fmt: skip
-        return Asked(votes, future, False)
+        return LoopRequest(votes, future, False)
 
-    def cancel(self, asked: Asked) -> None:
+    def cancel(self, request: LoopRequest) -> None:
         """Cancel a request."""
-        self.line.cancel(asked.votes)
+        self.connections.cancel(request.votes)
 
-    def track(self, key: bytes = KEY, nodes: int = 1, limit: float = LIMIT, channel: bytes = b"") -> None:
+    def track(
+        self, key: bytes = KEY, nodes: int = 1, limit: float = REQUEST_TIMEOUT, channel: bytes = b""
+    ) -> None:
         """Have nodes report the next change of a key."""
-        self.line.track(key, nodes, nanos(limit), channel)
+        self.connections.track(key, nodes, scaled_ns(limit), channel)
 
-    def _needed(self, quorum: int | None) -> int:
+    def _quorum_or_majority(self, quorum: int | None) -> int:
         return len(self.engine.nodes) // 2 + 1 if quorum is None else quorum
 
     def leave(self) -> None:
         """Do not close the connections when the test ends; the test closes them itself."""
-        _askers.remove(self)
+        _clients.remove(self)
 
     def close(self) -> None:
         """Close the connections and end their loop adapter."""
-        self.line.close()
-        self.host.end()
+        self.connections.close()
+        self.adapter.end()
 
 
-def retire(asker: Asker) -> None:
+def close_client_and_engine(client: LoopClient) -> None:
     """Close all connections, so that the scripts of the nodes end."""
-    asker.close()
-    asker.engine.close()
+    client.close()
+    client.engine.close()
 
 
-def nanos(limit: float) -> int:
-    """Convert seconds (x SLACK) to nanoseconds, for a time limit per node."""
+def scaled_ns(limit: float) -> int:
+    """Convert seconds (x SLACK) to nanoseconds, for a node timeout."""
     return int(limit * SLACK * 1e9)
 
 
-def thread_try(engine: Engine, command: Command = ACQUIRE, **arguments: Any) -> Votes:
-    """Try once to acquire a lock from a thread, with the arguments of `Asker.attempt`."""
+def attempt_in_thread(engine: Engine, command: Command = ACQUIRE, **arguments: Any) -> Votes:
+    """Try once to acquire a lock from a thread, with the arguments of `LoopClient.attempt`."""
     votes = engine.votes()
     lease_ms = round(arguments.pop("lease", 10.0) * 1000)
     engine.attempt(
@@ -376,7 +396,7 @@ def thread_try(engine: Engine, command: Command = ACQUIRE, **arguments: Any) -> 
             lease_ms,
             arguments.pop("quorum", len(engine.nodes) // 2 + 1),
             drift_ns(lease_ms, 0.01),
-            nanos(arguments.pop("limit", LIMIT)),
+            scaled_ns(arguments.pop("limit", REQUEST_TIMEOUT)),
             command,
         ),
         **arguments,
@@ -384,11 +404,11 @@ def thread_try(engine: Engine, command: Command = ACQUIRE, **arguments: Any) -> 
     return votes
 
 
-async def within(seconds: float, awaitable: Awaitable[T]) -> T:
+async def await_within(seconds: float, awaitable: Awaitable[T]) -> T:
     """Await and return the result; fails if this takes ``seconds`` (x SLACK) or longer."""
     started = now_ns()
     result = await awaitable
     took = (now_ns() - started) / 1e9
-    with check_of_time():
+    with timing_check():
         assert took < seconds * SLACK, f"it took {took:.3f} s"
     return result

@@ -1,10 +1,10 @@
 """Faults of a server or its connection, with one interface: a test starts a fault, checks, and ends it.
 
-with Field(nodes, of=5, bad=2, fault="paused", engine_kind="native") as field:
-    lock = field.lock("name", timeout=10)
-    field.strike()
+with FaultyNodes(nodes, node_count=5, bad=2, fault="paused", engine_kind="native") as faulty:
+    lock = faulty.lock("name", timeout=10)
+    faulty.start_fault()
     ...
-    field.heal()
+    faulty.clear_faults()
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ import redbolt
 from redbolt.local import LocalNode, LocalNodes
 
 from .actors import Actors
-from .all_nodes import ask_all
+from .all_nodes import run_on_all
 from .clients import SLACK
 from .proxy import FaultProxy
 from .resp import NIL, OK, command, push, reply_length
-from .scripted import ScriptedNode
+from .scripted_node import ScriptedNode
 from .steps import Argv
-from .time_checks import check_of_time
+from .timing_checks import timing_check
 
-T = 0.05 * SLACK
-"""The time limit per node, in seconds, that `Field.lock` sets."""
-E = 0.15 * SLACK
+FAULT_TIMEOUT = 0.05 * SLACK
+"""The node timeout, in seconds, that `FaultyNodes.lock` sets."""
+TOLERANCE = 0.15 * SLACK
 """Tolerance in seconds for delays of the machine."""
 
 
@@ -46,7 +46,7 @@ def paused(*nodes: LocalNode) -> Iterator[None]:
             node.resume()
 
 
-class Bad:
+class FaultyNode:
     """A node that can fail; ``server`` is None if there is no real server behind it."""
 
     server: LocalNode | None
@@ -55,216 +55,216 @@ class Bad:
 
     def __init__(self, server: LocalNode) -> None: ...
 
-    def strike(self) -> None: ...
+    def start_fault(self) -> None: ...
 
-    def heal(self) -> None: ...
+    def clear_faults(self) -> None: ...
 
     def close(self) -> None: ...
 
 
-class BadServer(Bad):
+class ServerFault(FaultyNode):
     def __init__(self, server: LocalNode) -> None:
         self.server = server
         self.url = server.url
 
 
-class Paused(BadServer):
+class Paused(ServerFault):
     """The process is stopped: connections are accepted, but commands run only after it continues."""
 
     reachable = False
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.server.pause()  # type: ignore[union-attr]
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         self.server.resume()  # type: ignore[union-attr]
 
 
-class Killed(BadServer):
+class Killed(ServerFault):
     """The process is killed, and starts again without data."""
 
     reachable = False
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.server.kill()  # type: ignore[union-attr]
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         if not self.server.alive:  # type: ignore[union-attr]
             self.server.start(empty=True)  # type: ignore[union-attr]
 
 
-class Emptied(Killed):
+class RestartedEmpty(Killed):
     """The process was killed and restarted without data."""
 
     reachable = True
 
-    def strike(self) -> None:
-        super().strike()
-        super().heal()
+    def start_fault(self) -> None:
+        super().start_fault()
+        super().clear_faults()
 
 
-class BadLink(Bad):
+class NetworkFault(FaultyNode):
     def __init__(self, server: LocalNode) -> None:
         self.server = server
         self.proxy = FaultProxy(server)
         self.url = self.proxy.url
 
-    def heal(self) -> None:
-        self.proxy.heal()
+    def clear_faults(self) -> None:
+        self.proxy.clear_faults()
 
     def close(self) -> None:
         self.proxy.close()
 
 
-class Sliced(BadLink):
+class Fragmented(NetworkFault):
     """Data arrives a few bytes at a time."""
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.slice(16, 0.0002, "up")
         self.proxy.slice(1, 0.0005, "down")
 
 
-class Cut(BadLink):
+class TruncatedReply(NetworkFault):
     """The connection is reset in the middle of the next reply, after the command was executed."""
 
-    def strike(self) -> None:
-        self.proxy.cut_reply(2)
+    def start_fault(self) -> None:
+        self.proxy.truncate_reply(2)
 
 
-class Lost(BadLink):
+class LostReply(NetworkFault):
     """The next reply is lost, and so are all later replies on that connection."""
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.drop_reply()
 
 
-class Partitioned(BadLink):
+class Partitioned(NetworkFault):
     """No data passes; it is delivered when the fault ends."""
 
     reachable = False
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.hold()
 
 
-class Refused(BadLink):
+class Refused(NetworkFault):
     """Open connections are reset, and new ones are refused."""
 
     reachable = False
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.refuse()
         self.proxy.reset_connections()
 
 
-class Slow(BadLink):
-    """Commands arrive without delay, but each reply arrives after the time limit."""
+class SlowReplies(NetworkFault):
+    """Commands arrive without delay, but each reply arrives after the node timeout."""
 
-    def strike(self) -> None:
-        self.proxy.delay(down=3 * T)
+    def start_fault(self) -> None:
+        self.proxy.delay(down=3 * FAULT_TIMEOUT)
 
 
-class Trickled(BadLink):
+class Trickled(NetworkFault):
     """One byte arrives per second."""
 
     reachable = False
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.slice(1, 1.0)
 
 
-class HalfOpen(BadLink):
+class HalfOpen(NetworkFault):
     """Old and new connections look open, but all data is lost."""
 
     reachable = False
 
-    def strike(self) -> None:
-        self.proxy.swallow()
+    def start_fault(self) -> None:
+        self.proxy.blackhole()
 
 
-class Garbage(Bad):
+class Garbage(FaultyNode):
     """A scripted server that grants everything; while it fails, its replies are not RESP."""
 
     server = None
-    NONSENSE = b"\x15\x03\x01\0\x02\x02\r\n"
+    BAD_REPLY = b"\x15\x03\x01\0\x02\x02\r\n"
 
     def __init__(self, server: LocalNode) -> None:
-        self._was_cancelled = False
+        self._is_failing = False
         self._node = ScriptedNode(answer=self._answer)
         self.url = self._node.url
 
     def _answer(self, argv: Argv) -> bytes:
         reply = OK if argv[0] == b"SET" else b":1\r\n"
-        return self.failing(reply) if self._was_cancelled else reply
+        return self.faulty_reply(reply) if self._is_failing else reply
 
-    def failing(self, reply: bytes) -> bytes:
+    def faulty_reply(self, reply: bytes) -> bytes:
         """The reply while the fault lasts."""
-        return self.NONSENSE
+        return self.BAD_REPLY
 
-    def strike(self) -> None:
-        self._was_cancelled = True
+    def start_fault(self) -> None:
+        self._is_failing = True
 
-    def heal(self) -> None:
-        self._was_cancelled = False
+    def clear_faults(self) -> None:
+        self._is_failing = False
 
     def close(self) -> None:
         self._node.close()
 
 
-class Giant(Garbage):
+class OversizedReply(Garbage):
     """Replies announce a string that is larger than the memory."""
 
-    NONSENSE = b"$999999999999\r\nmuch"
+    BAD_REPLY = b"$999999999999\r\nmuch"
 
 
-class Nested(Garbage):
+class DeeplyNestedReply(Garbage):
     """Replies are arrays that are nested more deeply than any stack allows."""
 
-    NONSENSE = b"*1\r\n" * 100_000
+    BAD_REPLY = b"*1\r\n" * 100_000
 
 
-class Talkative(Garbage):
+class ExtraReply(Garbage):
     """An extra reply follows each reply."""
 
-    def failing(self, reply: bytes) -> bytes:
+    def faulty_reply(self, reply: bytes) -> bytes:
         return reply + b":1\r\n"
 
 
-class Pushing(Garbage):
+class UnexpectedPush(Garbage):
     """A push message that the client did not request comes before each reply."""
 
-    def failing(self, reply: bytes) -> bytes:
+    def faulty_reply(self, reply: bytes) -> bytes:
         return push("invalidate", ["somebody else's key"]) + reply
 
 
-FAULTS: dict[str, type[Bad]] = {
+FAULTS: dict[str, type[FaultyNode]] = {
     "paused": Paused,
     "killed": Killed,
-    "emptied": Emptied,
-    "sliced": Sliced,
-    "cut": Cut,
-    "lost": Lost,
+    "emptied": RestartedEmpty,
+    "sliced": Fragmented,
+    "cut": TruncatedReply,
+    "lost": LostReply,
     "partitioned": Partitioned,
     "refused": Refused,
     "garbage": Garbage,
-    "slow": Slow,
+    "slow": SlowReplies,
     "trickled": Trickled,
     "half-open": HalfOpen,
-    "giant": Giant,
-    "nested": Nested,
-    "talkative": Talkative,
-    "pushing": Pushing,
+    "giant": OversizedReply,
+    "nested": DeeplyNestedReply,
+    "talkative": ExtraReply,
+    "pushing": UnexpectedPush,
 }
 HARMLESS = ("sliced", "emptied", "talkative", "pushing")
 """Faults under which a node can still vote; its vote may be wrong."""
 
 
-class Field:
-    """A group of nodes, the first of which can fail.
+class FaultyNodes:
+    """The nodes of one lock, of which the first ``bad`` can fail.
 
     Args:
-        servers: the real servers; the first ``of`` of them are used.
-        of: the number of nodes of a lock: one for a `Lock`, more for a `RedLock`.
+        servers: the real servers; the first ``node_count`` of them are used.
+        node_count: the number of nodes of a lock: one for a `Lock`, more for a `RedLock`.
         bad: the number of nodes that fail.
         fault: a name from `FAULTS`.
         engine_kind: the kind of engine.
@@ -274,75 +274,75 @@ class Field:
     def __init__(
         self,
         servers: LocalNodes | Sequence[LocalNode],
-        of: int,
+        node_count: int,
         bad: int,
         fault: str,
         engine_kind: str,
         tasks: bool = False,
     ) -> None:
-        self.of, self.fault, self.engine_kind = of, fault, engine_kind
+        self.node_count, self.fault, self.engine_kind = node_count, fault, engine_kind
         self._stack = ExitStack()
         self._actors = Actors("tasks" if tasks else "threads", engine_kind)
         self._stack.callback(self._actors.close)
         self.bad = [FAULTS[fault](servers[i]) for i in range(bad)]
-        for one in self.bad:
-            self._stack.callback(one.close)
-        self.good = [servers[i] for i in range(bad, of)]
-        self.urls = [one.url for one in self.bad] + [server.url for server in self.good]
-        self.quorum = of // 2 + 1
+        for node in self.bad:
+            self._stack.callback(node.close)
+        self.good = [servers[i] for i in range(bad, node_count)]
+        self.urls = [node.url for node in self.bad] + [server.url for server in self.good]
+        self.quorum = node_count // 2 + 1
 
     @property
-    def decided(self) -> bool:
+    def has_quorum(self) -> bool:
         """Whether a quorum can still vote while the fault lasts."""
         return len(self.good) >= self.quorum or self.fault in HARMLESS
 
     def lock(self, name: str, timeout: float = 10.0, **options: Any) -> Any:
-        """A lock on these nodes, with the time limit `T` per node."""
-        options = {"node_timeout": T, "blocking": False, **options}
+        """A lock on these nodes, with the node timeout `FAULT_TIMEOUT`."""
+        options = {"node_timeout": FAULT_TIMEOUT, "blocking": False, **options}
         return self._actors.lock_on(self.urls, name, timeout, **options)
 
     def warm_up(self) -> None:
-        """Open connections to all nodes, with a longer time limit than `T`."""
-        options = {"quorum": self.of} if self.of > 1 else {}
+        """Open connections to all nodes, with a longer timeout than `FAULT_TIMEOUT`."""
+        options = {"quorum": self.node_count} if self.node_count > 1 else {}
         lock = self.lock("warm up", node_timeout=2 * SLACK, **options)
         assert lock.acquire()
         lock.release()
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         """Start the fault on the bad nodes."""
-        for one in self.bad:
-            one.strike()
+        for node in self.bad:
+            node.start_fault()
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         """End the fault on all nodes."""
-        for one in self.bad:
-            one.heal()
+        for node in self.bad:
+            node.clear_faults()
 
     def addresses(self) -> set[str]:
         """The addresses of the bad nodes as they appear in errors."""
-        return {redbolt.Node.from_url(one.url).address for one in self.bad}
+        return {redbolt.Node.from_url(node.url).address for node in self.bad}
 
     def reachable(self) -> list[LocalNode]:
         """The real servers that run commands while the fault lasts."""
-        return self.good + [one.server for one in self.bad if one.server is not None and one.reachable]
+        return self.good + [node.server for node in self.bad if node.server is not None and node.reachable]
 
     def servers(self) -> list[LocalNode]:
         """All real servers."""
-        return self.good + [one.server for one in self.bad if one.server is not None]
+        return self.good + [node.server for node in self.bad if node.server is not None]
 
-    def __enter__(self) -> Field:
+    def __enter__(self) -> FaultyNodes:
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         try:
-            self.heal()
+            self.clear_faults()
         finally:
             self._stack.close()
 
 
-def _look(server: LocalNode, *argv: str) -> bytes:
+def _raw_reply(server: LocalNode, *argv: str) -> bytes:
     """The raw reply of one server. Tests call this often, and redis-py would take ten times as long."""
     with socket.create_connection((server.host, server.port), 5 * SLACK) as connection:
         connection.sendall(command(*argv))
@@ -354,27 +354,27 @@ def _look(server: LocalNode, *argv: str) -> bytes:
         return data
 
 
-def values(servers: Sequence[LocalNode], name: str) -> list[bytes | None]:
+def key_values(servers: Sequence[LocalNode], name: str) -> list[bytes | None]:
     """The value of a key on each server."""
-    replies = ask_all(servers, "GET", name, read=_look)
+    replies = run_on_all(servers, "GET", name, read=_raw_reply)
     return [None if reply == NIL else reply.partition(b"\r\n")[2][:-2] for reply in replies]
 
 
-def absent(servers: Sequence[LocalNode], name: str) -> Callable[[], bool]:
+def key_is_absent(servers: Sequence[LocalNode], name: str) -> Callable[[], bool]:
     """A condition for ``eventually``: no server has the key."""
-    return lambda: all(_look(server, "EXISTS", name) == b":0\r\n" for server in servers)
+    return lambda: all(_raw_reply(server, "EXISTS", name) == b":0\r\n" for server in servers)
 
 
 @contextmanager
-def within(seconds: float) -> Iterator[None]:
-    """Raise `Late` if the block takes longer than ``seconds``, even if it raises an error. A check that has
-    failed in the block is passed on as it is.
+def finishes_within(seconds: float) -> Iterator[None]:
+    """Raise `TimingFailure` if the block takes longer than ``seconds``, even if it raises an error. A failed
+    assertion in the block propagates unchanged.
     """
     started = time.monotonic()
 
     def check() -> None:
         took = time.monotonic() - started
-        with check_of_time():
+        with timing_check():
             assert took <= seconds, f"it took {took:.3f} s, at most {seconds:.3f} s are allowed"
 
     try:

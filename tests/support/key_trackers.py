@@ -13,71 +13,75 @@ from redbolt._redis.commands import ACQUIRE, Command
 from redbolt._redis.quorum import drift_ns
 
 from .clients import SLACK, HasAddress, raw
-from .requests import KEY, TOKEN, by_name
+from .requests import KEY, TOKEN, by_command
 from .resp import OK
-from .scripted import ScriptedNode
+from .scripted_node import ScriptedNode
 from .steps import handshake
-from .time_checks import check_of_time
+from .timing_checks import timing_check
 
-S = 1_000_000_000
-E = 0.15 * SLACK
-LIMIT = round(2 * SLACK * S)  # for requests that are answered: long enough never to matter
-SHORT = round(0.05 * SLACK * S)
+SECOND_NS = 1_000_000_000
+TOLERANCE = 0.15 * SLACK
+LONG_TIMEOUT_NS = round(2 * SLACK * SECOND_NS)  # for requests that are answered: long enough never to matter
+SHORT_TIMEOUT_NS = round(0.05 * SLACK * SECOND_NS)
 TOPIC = b"channel"
 
-Watching = Callable[..., tuple[Engine, ThreadTracker]]
+TrackerFactory = Callable[..., tuple[Engine, ThreadTracker]]
 
 
-def heard(watch: ThreadTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
-    """Return the next events, at least ``count``. Raise `Late` if they do not come in time."""
-    until = now_ns() + round(limit * SLACK * S)
+def next_events(tracker: ThreadTracker, count: int = 1, limit: float = 3.0) -> list[Event]:
+    """Return the next events, at least ``count``. Raise `TimingFailure` if they do not come in time."""
+    until = now_ns() + round(limit * SLACK * SECOND_NS)
     events: list[Event] = []
     while len(events) < count:
-        with check_of_time():
+        with timing_check():
             assert now_ns() < until, f"only {events} came"
-        events += watch.wait(until)
+        events += tracker.wait(until)
     return events
 
 
-def quiet(watch: ThreadTracker, seconds: float = 0.03) -> bool:
+def has_no_events(tracker: ThreadTracker, seconds: float = 0.03) -> bool:
     """Whether no event comes within ``seconds`` x SLACK."""
-    return watch.wait(now_ns() + round(seconds * SLACK * S)) == []
+    return tracker.wait(now_ns() + round(seconds * SLACK * SECOND_NS)) == []
 
 
-def armed(
-    watch: ThreadTracker, key: bytes = KEY, nodes: int = 1, node_timeout_ns: int = LIMIT, channel: bytes = b""
+def track_key(
+    tracker: ThreadTracker,
+    key: bytes = KEY,
+    nodes: int = 1,
+    node_timeout_ns: int = LONG_TIMEOUT_NS,
+    channel: bytes = b"",
 ) -> Event:
     """Track a key on one node, connecting first if needed, and return the event with the TTL of the key."""
     for _ in range(2):
-        watch.track(key, nodes, node_timeout_ns, channel)
-        (event,) = heard(watch)
+        tracker.track(key, nodes, node_timeout_ns, channel)
+        (event,) = next_events(tracker)
         if event[0] == TTL_REPORTED:
             return event
         assert event[0] == NODE_READY
     raise AssertionError("it was READY twice")
 
 
-def arms(engine: Engine, watch: ThreadTracker, nodes: int) -> bool:
+def can_track(engine: Engine, tracker: ThreadTracker, nodes: int) -> bool:
     """Whether a key can be tracked on one of the nodes. Other events are ignored."""
-    watch.track(b"another", nodes, LIMIT)
-    until = now_ns() + S // 10
+    tracker.track(b"another", nodes, LONG_TIMEOUT_NS)
+    until = now_ns() + SECOND_NS // 10
     while now_ns() < until:
-        for event in watch.wait(until):
+        for event in tracker.wait(until):
             if event[0] == TTL_REPORTED and event[2] == engine.key_id(b"another") and nodes >> event[1] & 1:
                 return True
             if event[0] == NODE_READY:
-                watch.track(b"another", nodes, LIMIT)
+                tracker.track(b"another", nodes, LONG_TIMEOUT_NS)
     return False
 
 
-def take(
+def attempt_on_nodes(
     engine: Engine,
     key: bytes = KEY,
     token: bytes | None = TOKEN,
     *,
     lease_ms: int = 10_000,
     quorum: int | None = None,
-    node_timeout_ns: int = LIMIT,
+    node_timeout_ns: int = LONG_TIMEOUT_NS,
     command: Command = ACQUIRE,
     extra: tuple[bytes, ...] = (),
     nodes: int = -1,
@@ -92,12 +96,12 @@ def take(
     return votes
 
 
-def listening(**replies: Any) -> Any:
+def scripted_tracking_node(**replies: Any) -> Any:
     """A scripted server that accepts handshakes, and answers other commands by name."""
-    return ScriptedNode(answer=by_name(**{"PTTL": b":-2\r\n", "SET": OK, **replies}), background=handshake)
+    return ScriptedNode(answer=by_command(**{"PTTL": b":-2\r\n", "SET": OK, **replies}), background=handshake)
 
 
-def watchers(node: HasAddress, flag: str = "t") -> list[dict[str, str]]:
+def tracking_clients(node: HasAddress, flag: str = "t") -> list[dict[str, str]]:
     """The connections of a server with CLIENT TRACKING on."""
     lines = raw(node, "CLIENT", "LIST")
     clients = [
@@ -106,9 +110,9 @@ def watchers(node: HasAddress, flag: str = "t") -> list[dict[str, str]]:
     return [client for client in clients if flag in client["flags"]]
 
 
-def changed(engine: Engine, key: bytes = KEY, node: int = 0) -> Event:
+def key_changed_event(engine: Engine, key: bytes = KEY, node: int = 0) -> Event:
     return KEY_CHANGED, node, engine.key_id(key), 0
 
 
-def life(engine: Engine, value: int, key: bytes = KEY, node: int = 0) -> Event:
+def ttl_event(engine: Engine, value: int, key: bytes = KEY, node: int = 0) -> Event:
     return TTL_REPORTED, node, engine.key_id(key), value

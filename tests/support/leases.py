@@ -11,29 +11,31 @@ from redbolt._redis.commands import ACQUIRE, EXTEND, Command
 from redbolt._redis.quorum import GRANTED, drift_ns
 from tests.support.requests import Grant
 
-from .all_nodes import ask_all
+from .all_nodes import run_on_all
 from .clients import SLACK, eventually, raw
-from .requests import KEY, LIMIT, TOKEN, attempt
-from .time_checks import check_of_time
+from .requests import KEY, REQUEST_TIMEOUT, TOKEN, attempt
+from .timing_checks import timing_check
 
 LEASE = 30.0  # seconds: so long that a renewal is due only if a test moves the clock
-DUE = 11.0  # seconds after which the renewal of such a lease is due
+RENEWAL_DUE = 11.0  # seconds after which the renewal of such a lease is due
 
 
-class Kept:
+class RenewedLease:
     """A lease, its renewal, and the wake event that reports its loss."""
 
-    def __init__(self, engine: Engine, key: bytes, votes: Votes, renewal: Renewal, gate: WakeEvent) -> None:
+    def __init__(
+        self, engine: Engine, key: bytes, votes: Votes, renewal: Renewal, wake_event: WakeEvent
+    ) -> None:
         self.engine = engine
         self.key = key
         self.token = votes.token
         self.votes = votes
         self.renewal = renewal
-        self.gate = gate
+        self.wake_event = wake_event
 
-    def is_told(self) -> bool:
+    def is_notified(self) -> bool:
         """Whether the wake event was set."""
-        return self.gate.wait(0)
+        return self.wake_event.wait(0)
 
     def left(self) -> float:
         """The remaining validity in seconds."""
@@ -55,32 +57,33 @@ class Kept:
         )
 
 
-def keep(
+def acquire_and_renew(
     engine: Engine,
     key: bytes = KEY,
     token: bytes | None = TOKEN,
     *,
     lease: float = LEASE,
-    limit: float = LIMIT,
+    limit: float = REQUEST_TIMEOUT,
     held: float | None = None,
     age: float = 0.0,
     command: Command | None = EXTEND,
     restore: Command | None = ACQUIRE,
-    answered: bool = True,
-) -> Kept:
+    await_replies: bool = True,
+) -> RenewedLease:
     """Acquire a lock and start its renewal.
 
     Args:
         held: the lease is renewed for at most this many seconds; default None: no limit.
         age: the renewal starts as if the lock had been acquired this many seconds ago.
-        answered: whether to wait first until all nodes have replied to the acquire.
+        await_replies: whether to wait first until all nodes have replied to the acquire.
     """
     votes = attempt(engine, key, token, lease=lease, limit=limit)
-    with check_of_time():
+    with timing_check():
         assert votes.verdict == GRANTED, votes.outcomes()
-    if answered:
-        settled(engine, votes.token)  # else a test that moves the clock would make nodes unresponsive
-    gate = engine.wake_event()
+    if await_replies:
+        # Else a test that moves the clock would make nodes unresponsive.
+        wait_for_replies(engine, votes.token)
+    wake_event = engine.wake_event()
     lease_ms = round(lease * 1000)
     renewal = engine.renew(
         key,
@@ -95,31 +98,31 @@ def keep(
         ),
         Grant(votes.maybe_written, votes.started_ns - int(age * 1e9), votes.valid_until_ns),
         NEVER if held is None else votes.started_ns + int(held * 1e9),
-        gate,
+        wake_event,
     )
-    return Kept(engine, key, votes, renewal, gate)
+    return RenewedLease(engine, key, votes, renewal, wake_event)
 
 
-def looked(engine: Engine) -> None:
+def wait_for_watchdog(engine: Engine) -> None:
     """Wait until the watchdog has done all renewals that are due."""
     # The marker is due immediately. The watchdog handles what is due earlier first.
-    marker = keep(engine, b"marker:%d" % _clock.now_ns(), None, age=LEASE / 3)
+    marker = acquire_and_renew(engine, b"marker:%d" % _clock.now_ns(), None, age=LEASE / 3)
     marker.renewed(1)
     marker.renewal.stop()
     engine.undo(marker.key, marker.token, marker.renewal.maybe_written)
-    settled(engine, marker.token)
+    wait_for_replies(engine, marker.token)
 
 
-def settled(engine: Engine, token: bytes = TOKEN) -> None:
+def wait_for_replies(engine: Engine, token: bytes = TOKEN) -> None:
     """Wait until no write of this token is pending."""
     eventually(lambda: not engine.pending(token), what="all is answered")
 
 
-def life(target: object, key: bytes = KEY) -> float:
+def key_ttl(target: object, key: bytes = KEY) -> float:
     """The TTL of a key on a server in seconds; below 0 if the key does not exist."""
     return int(raw(target, "PTTL", key)) / 1000  # type: ignore[arg-type]
 
 
-def tokens(targets: Iterable[object], key: bytes = KEY) -> list[bytes | None]:
+def stored_tokens(targets: Iterable[object], key: bytes = KEY) -> list[bytes | None]:
     """The value of a key on each server."""
-    return ask_all(targets, "GET", key)
+    return run_on_all(targets, "GET", key)

@@ -8,18 +8,18 @@ import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
 
 
-def pass_through(lock: Lock) -> None:
+def enter_and_exit(lock: Lock) -> None:
     with lock:
         pass
 
 
-async def visit(lock: redbolt.asyncio.Lock) -> bool:
+async def enter_and_exit_async(lock: redbolt.asyncio.Lock) -> bool:
     """Whether the task holds the lock inside its block."""
     async with lock:
         return lock.held
 
 
-def cycle(lock: Lock) -> None:
+def use_all_operations(lock: Lock) -> None:
     """Use each operation of a lock."""
     with lock:
         assert lock.owned()
@@ -29,7 +29,7 @@ def cycle(lock: Lock) -> None:
     assert not lock.locked()
 
 
-def limit_ms(lock):
+def reported_timeout_ms(lock):
     with pytest.raises(NodesUnavailable) as caught:
         lock.acquire(blocking=False)
     return int(re.search(r"within (\d+) ms", str(caught.value))[1])

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 # Prints the start and the end of each sleep that took far too long, until its input is closed.
-_WITNESS = """
+_MONITOR_PROGRAM = """
 import select, sys, time
 before = time.monotonic()
 print(flush=True)
@@ -23,8 +23,8 @@ while not is_over:
 """
 
 
-class Moment(NamedTuple):
-    """A point in the life of a thread.
+class ThreadTimestamp(NamedTuple):
+    """A timestamp together with the thread's scheduler statistics.
 
     Attributes:
         at: the monotonic time.
@@ -35,7 +35,7 @@ class Moment(NamedTuple):
     queued: float
 
     @classmethod
-    def now(cls) -> Moment:
+    def now(cls) -> ThreadTimestamp:
         try:
             queued_ns = int(Path("/proc/thread-self/schedstat").read_bytes().split()[1])
         except OSError:
@@ -43,29 +43,33 @@ class Moment(NamedTuple):
         return cls(time.monotonic(), queued_ns / 1e9)
 
 
-class Stalls:
+class StallMonitor:
     """Records the stalls of the whole machine, from its creation until `stop`.
 
-    The witness is a process: a thread would also stand still while compiled code blocks with the GIL held.
+    The monitor is a process, because a thread would also stall while compiled code blocks with the GIL held.
     """
 
     def __init__(self) -> None:
         self._spans: list[tuple[float, float]] = []
-        self._witness = subprocess.Popen(
-            [sys.executable, "-I", "-S", "-c", _WITNESS], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        self._monitor = subprocess.Popen(
+            [sys.executable, "-I", "-S", "-c", _MONITOR_PROGRAM],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
         )
-        assert self._witness.stdout is not None
-        assert self._witness.stdout.readline() == b"\n", "the witness has not started"
+        assert self._monitor.stdout is not None
+        assert self._monitor.stdout.readline() == b"\n", "the witness has not started"
 
     def stop(self) -> None:
-        """End the witness and collect what it saw."""
-        output, _ = self._witness.communicate()
+        """End the monitor process and collect the stalls that it recorded."""
+        output, _ = self._monitor.communicate()
         for line in output.splitlines():
             start, end = line.split()
             self._spans.append((float(start), float(end)))
 
-    def time_without_them(self, first: Moment, last: Moment) -> float:
-        """The seconds between two moments of a thread, less those in which the machine did not run it."""
+    def elapsed_without_stalls(self, first: ThreadTimestamp, last: ThreadTimestamp) -> float:
+        """The seconds between two timestamps of a thread, minus the time in which the machine did
+        not run it.
+        """
         stalled = sum(max(0.0, min(end, last.at) - max(start, first.at)) for start, end in self._spans)
         queued = last.queued - first.queued
         return last.at - first.at - max(stalled, queued)  # both may have seen the same stall

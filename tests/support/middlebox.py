@@ -38,11 +38,11 @@ class Middlebox:
         self._ends: dict[socket.socket, socket.socket] = {}
         self._forgotten: dict[socket.socket, bool] = {}  # value: whether data resets the connection
         self._lock = threading.Lock()
-        self._door = self._listen()
-        self.port: int = self._door.getsockname()[1]
+        self._listener = self._listen()
+        self.port: int = self._listener.getsockname()[1]
         self.url = f"redis://{self.host}:{self.port}"
-        self._ear, self._mouth = socket.socketpair()
-        for end in (self._door, self._ear):
+        self._stop_reader, self._stop_writer = socket.socketpair()
+        for end in (self._listener, self._stop_reader):
             self._selector.register(end, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, name=f"middle {self.port}", daemon=True)
         self._thread.start()
@@ -65,16 +65,16 @@ class Middlebox:
             The number of these connections.
         """
         with self._lock:
-            for near, far in self._ends.items():
-                if near.getsockname()[1] == self.port:
-                    self._forgotten[near] = self._forgotten[far] = reset
-            return sum(near in self._forgotten for near in self._ends) // 2
+            for client, server in self._ends.items():
+                if client.getsockname()[1] == self.port:
+                    self._forgotten[client] = self._forgotten[server] = reset
+            return sum(client in self._forgotten for client in self._ends) // 2
 
     def close(self) -> None:
         """End all connections."""
-        self._mouth.close()
+        self._stop_writer.close()
         self._thread.join()
-        for end in (*self._ends, self._door, self._ear):
+        for end in (*self._ends, self._listener, self._stop_reader):
             end.close()
         self._selector.close()
 
@@ -89,29 +89,29 @@ class Middlebox:
     def _run(self) -> None:
         while True:
             for key, _ in self._selector.select():
-                if key.fileobj is self._ear:
+                if key.fileobj is self._stop_reader:
                     return
                 with self._lock:
-                    if key.fileobj is self._door:
+                    if key.fileobj is self._listener:
                         self._accept()
                     elif key.fileobj in self._ends:
                         assert isinstance(key.fileobj, socket.socket)
-                        self._pass_on(key.fileobj)
+                        self._forward(key.fileobj)
 
     def _accept(self) -> None:
-        near, _ = self._door.accept()
+        client, _ = self._listener.accept()
         self.accepted.append(time.monotonic())
         try:
-            far = socket.create_connection((self.target.host, self.target.port), 1)
+            server = socket.create_connection((self.target.host, self.target.port), 1)
         except OSError:
-            close_with_reset(near)
+            close_with_reset(client)
             return
-        for end, other in ((near, far), (far, near)):
+        for end, other in ((client, server), (server, client)):
             disable_nagle(end)
             self._ends[end] = other
             self._selector.register(end, selectors.EVENT_READ)
 
-    def _pass_on(self, end: socket.socket) -> None:
+    def _forward(self, end: socket.socket) -> None:
         try:
             data = end.recv(65536)
         except OSError:
@@ -123,14 +123,14 @@ class Middlebox:
             return
         try:
             is_from_client = end.getsockname()[1] == self.port
-            other.sendall(self._for_server(end, data) if is_from_client else data)
+            other.sendall(self._rewrite_request(end, data) if is_from_client else data)
         except OSError:
             data = b""
         if not data:
             self._end(end, other)
 
-    def _for_server(self, client: socket.socket, data: bytes) -> bytes:
-        """What the server gets for some bytes of a client. A subclass may edit them."""
+    def _rewrite_request(self, client: socket.socket, data: bytes) -> bytes:
+        """Return the bytes to forward to the server. A subclass may rewrite them."""
         return data
 
     def _end(self, *ends: socket.socket) -> None:

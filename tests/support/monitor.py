@@ -14,9 +14,9 @@ class Monitor:
     def __init__(self, node: HasAddress) -> None:
         self._node = node
         self._client = Client(node)
-        said = self._client.ask("MONITOR")
-        assert said.startswith(OK)
-        self._buffer = said[len(OK) :]
+        reply = self._client.ask("MONITOR")
+        assert reply.startswith(OK)
+        self._buffer = reply[len(OK) :]
 
     def __enter__(self) -> Monitor:
         return self
@@ -31,7 +31,7 @@ class Monitor:
         return [argv for _, argv in self.log()]
 
     def log(self) -> list[tuple[float, tuple[str, ...]]]:
-        """The same commands, each with the wall clock time at which it ran."""
+        """Like `seen`, but with the wall clock time at which each command ran."""
         raw(self._node, "ECHO", "end of this look")
         while b'"end of this look"' not in self._buffer:
             more = self._client.read()
@@ -40,9 +40,11 @@ class Monitor:
         *lines, self._buffer = self._buffer.split(b"\r\n")
         commands = []
         for line in lines:
-            inside = b" lua]" in line.partition(b'"')[0]
-            name, *words = re.findall(r'"((?:[^"\\]|\\.)*)"', line.decode())
-            commands.append((float(line.split()[0].lstrip(b"+")), ("." * inside + name.upper(), *words)))
+            is_from_script = b" lua]" in line.partition(b'"')[0]
+            name, *arguments = re.findall(r'"((?:[^"\\]|\\.)*)"', line.decode())
+            commands.append(
+                (float(line.split()[0].lstrip(b"+")), ("." * is_from_script + name.upper(), *arguments))
+            )
         return [(at, argv) for at, argv in commands if argv[0] != "ECHO"]
 
     def close(self) -> None:

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from .peers import INSTALL_LIMIT, PeerProcess, environment, made
+from .peers import INSTALL_TIMEOUT, PeerProcess, build_once, environment
 
 __all__ = ["Peer", "installed", "missing"]
 
@@ -27,13 +27,13 @@ def missing() -> str | None:
     return None
 
 
-def installed(store: Path = ROOT / "build" / "npm", limit: float = INSTALL_LIMIT) -> Path:
+def installed(store: Path = ROOT / "build" / "npm", limit: float = INSTALL_TIMEOUT) -> Path:
     """Return the folder with the pinned packages in ``node_modules``, and install them if necessary; see
-    `made`.
+    `build_once`.
     """
     # node-redisson's peer dependency is a compiler, which it does not use at run time.
     argv = ["npm", "ci", "--omit=peer", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier"]
-    return made(store, {name: (PEERS / name).read_bytes() for name in PINNED}, argv, limit)
+    return build_once(store, {name: (PEERS / name).read_bytes() for name in PINNED}, argv, limit)
 
 
 class Peer(PeerProcess):

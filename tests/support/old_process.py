@@ -18,28 +18,28 @@ from tests.support import old_release
 
 __all__ = ["OldProcess"]
 
-PATIENCE = 60  # seconds
+CALL_TIMEOUT = 60  # seconds
 
 
 class OldProcess:
-    """A context manager."""
+    """Runs the process for the duration of a ``with`` block."""
 
     def __init__(self, release):
         self._release = release
 
     def __enter__(self):
         environment = old_release.environment(self._release)
-        self._connection, theirs = Pipe()
-        with theirs:
+        self._connection, child_end = Pipe()
+        with child_end:
             command = [
                 sys.executable,
                 "-m",
                 __name__,
-                str(theirs.fileno()),
+                str(child_end.fileno()),
                 old_release.source(self._release),
             ]
             self._process = subprocess.Popen(
-                command, cwd=old_release.ROOT, env=environment, pass_fds=[theirs.fileno()]
+                command, cwd=old_release.ROOT, env=environment, pass_fds=[child_end.fileno()]
             )
         return self
 
@@ -53,12 +53,12 @@ class OldProcess:
         self._process.wait()
 
     def create(self, path, /, *arguments, **options):
-        """An object in that process, of the class with this dotted path."""
+        """Create an instance of the class with this dotted path in the process, and return a proxy for it."""
         return _Remote(self._ask, self._ask("create", path, *arguments, **options))
 
     def _ask(self, operation, /, *arguments, **options):
         self._connection.send((operation, arguments, options))
-        if not self._connection.poll(PATIENCE):
+        if not self._connection.poll(CALL_TIMEOUT):
             raise TimeoutError(f"the process of {self._release} does not answer: {operation}{arguments}")
 
         value, error = self._connection.recv()

@@ -12,7 +12,7 @@ from redbolt.local import LocalSentinels
 
 from .clients import eventually, raw
 from .peers import environment
-from .twemproxy import HOST, listens, sharding_proxy
+from .twemproxy import HOST, is_listening, sharding_proxy
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def kvrocks(tmp_path_factory):
     command = ["kvrocks", "--bind", HOST, "--port", str(port), "--dir", tmp_path_factory.mktemp("kvrocks")]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment()) as server:
         try:
-            eventually(lambda: listens(port), 30, what="Kvrocks listens")
+            eventually(lambda: is_listening(port), 30, what="Kvrocks listens")
             yield f"redis://{HOST}:{port}"
             redbolt.close()
         finally:

@@ -14,11 +14,11 @@ import redbolt.asyncio
 from .async_in_thread import LoopThread
 from .clients import SLACK, HasAddress
 
-__all__ = ["Done", "Owner", "OwnerLock", "TaskOwner", "ThreadOwner"]
+__all__ = ["CallResult", "Owner", "OwnerLock", "TaskOwner", "ThreadOwner"]
 
 
-class Done(NamedTuple):
-    """The end of a call."""
+class CallResult(NamedTuple):
+    """The result of a call, and when the call ended."""
 
     result: Any
     at: float
@@ -33,9 +33,9 @@ class ThreadOwner:
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(1)
 
-    def start(self, call: Callable[[], Any]) -> Future[Done]:
+    def start(self, call: Callable[[], Any]) -> Future[CallResult]:
         """Start a call; it begins after all earlier ones have ended."""
-        return self._pool.submit(lambda: Done(call(), time.monotonic()))
+        return self._pool.submit(lambda: CallResult(call(), time.monotonic()))
 
     def __enter__(self) -> Self:
         return self
@@ -55,7 +55,7 @@ class TaskOwner:
 
     def __init__(self, loop: LoopThread | None = None) -> None:
         self._thread, self._owns_loop = loop or LoopThread(), loop is None
-        self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[Done]] | None] = asyncio.Queue()
+        self._calls: asyncio.Queue[tuple[Callable[[], Any], Future[CallResult]] | None] = asyncio.Queue()
         self._task = self._thread.do(self._begin())
 
     async def _begin(self) -> asyncio.Task[None]:
@@ -63,22 +63,22 @@ class TaskOwner:
 
     async def _work(self) -> None:
         while (found := await self._calls.get()) is not None:
-            await self._make(*found)
+            await self._run_call(*found)
             del found  # an idle task must not keep the lock of its last call alive
 
     @staticmethod
-    async def _make(call: Callable[[], Any], done: Future[Done]) -> None:
+    async def _run_call(call: Callable[[], Any], done: Future[CallResult]) -> None:
         try:
             result = call()
             if isinstance(result, Awaitable):
                 result = await result
-            done.set_result(Done(result, time.monotonic()))
+            done.set_result(CallResult(result, time.monotonic()))
         except Exception as error:
             done.set_exception(error)
 
-    def start(self, call: Callable[[], Any]) -> Future[Done]:
+    def start(self, call: Callable[[], Any]) -> Future[CallResult]:
         """Start a call, which may return an awaitable; it begins after all earlier ones have ended."""
-        done: Future[Done] = Future()
+        done: Future[CallResult] = Future()
         self._thread.soon(self._calls.put_nowait, (call, done))
         return done
 
@@ -109,11 +109,11 @@ class OwnerLock:
         options = {"sleep": 60.0, "node_timeout": 2.0 * SLACK, **options}
         self._lock: Any = owner.locks.ReentrantLock(server.url, name, timeout, **options)
 
-    def start_acquire(self, **arguments: Any) -> Future[Done]:
+    def start_acquire(self, **arguments: Any) -> Future[CallResult]:
         """Start to acquire the lock."""
         return self._owner.start(lambda: self._lock.acquire(**arguments))
 
-    def start_release(self) -> Future[Done]:
+    def start_release(self) -> Future[CallResult]:
         """Start to release one hold."""
         return self._owner.start(self._lock.release)
 

@@ -1,4 +1,4 @@
-"""Programs of other languages as peers: make what they need, run one of them, and call its operations."""
+"""Runs programs in other languages as peers: builds them, starts them, and calls their operations."""
 
 from __future__ import annotations
 
@@ -20,9 +20,18 @@ from typing import Any, Self
 
 from .clients import SLACK
 
-__all__ = ["INSTALL_LIMIT", "Call", "PeerDied", "PeerError", "PeerProcess", "environment", "locked", "made"]
+__all__ = [
+    "INSTALL_TIMEOUT",
+    "Call",
+    "PeerDied",
+    "PeerError",
+    "PeerProcess",
+    "build_once",
+    "environment",
+    "file_lock",
+]
 
-INSTALL_LIMIT = 100.0  # seconds; below the time limit of a test, so that the error is reported
+INSTALL_TIMEOUT = 100.0  # seconds; below the test timeout, so that the error is reported
 
 
 class PeerError(Exception):
@@ -40,7 +49,9 @@ class PeerDied(AssertionError):
     """A peer has ended, hangs, or violates the protocol."""
 
 
-def made(store: Path, files: Mapping[str, bytes], argv: Sequence[str], limit: float = INSTALL_LIMIT) -> Path:
+def build_once(
+    store: Path, files: Mapping[str, bytes], argv: Sequence[str], limit: float = INSTALL_TIMEOUT
+) -> Path:
     """Return a folder in which a command has run, and run it if necessary.
 
     Only the first call needs the network. Several processes may call this at the same time.
@@ -60,14 +71,14 @@ def made(store: Path, files: Mapping[str, bytes], argv: Sequence[str], limit: fl
         return folder
     store.mkdir(parents=True, exist_ok=True)
     deadline = time.monotonic() + limit
-    with locked(store / "lock", deadline):
+    with file_lock(store / "lock", deadline):
         if not folder.exists():
-            _make(folder, files, argv, deadline)
+            _build(folder, files, argv, deadline)
     return folder
 
 
 @contextmanager
-def locked(path: Path, deadline: float) -> Iterator[None]:
+def file_lock(path: Path, deadline: float) -> Iterator[None]:
     """Lock a file exclusively; the system releases the lock if the process is killed."""
     with path.open("w") as file:
         while True:
@@ -81,7 +92,7 @@ def locked(path: Path, deadline: float) -> Iterator[None]:
         yield
 
 
-def _make(folder: Path, files: Mapping[str, bytes], argv: Sequence[str], deadline: float) -> None:
+def _build(folder: Path, files: Mapping[str, bytes], argv: Sequence[str], deadline: float) -> None:
     """Create ``folder``. It is renamed to its final name when it is complete."""
     draft = folder.with_suffix(".draft")
     shutil.rmtree(draft, ignore_errors=True)  # left by a process that was killed
@@ -122,12 +133,12 @@ class Call:
     def __init__(self, peer: PeerProcess, op: str) -> None:
         self._peer = peer
         self._op = op
-        self._answer: Future[dict[str, Any]] = Future()
+        self._reply: Future[dict[str, Any]] = Future()
 
     @property
     def done(self) -> bool:
         """Whether the operation has ended, with a result or an error."""
-        return self._answer.done()
+        return self._reply.done()
 
     def result(self, timeout: float = 5.0) -> Any:
         """Wait at most ``timeout`` seconds (x SLACK) for the result, and return it.
@@ -136,10 +147,10 @@ class Call:
             PeerError: the operation failed.
             PeerDied: the peer has ended, or did not reply in time.
         """
-        answer = self._wait(timeout)
-        if "error" in answer:
-            raise PeerError(self._op, **_renamed(answer["error"]))
-        return answer["result"]
+        reply = self._wait(timeout)
+        if "error" in reply:
+            raise PeerError(self._op, **_error_fields(reply["error"]))
+        return reply["result"]
 
     def ended_at(self, timeout: float = 5.0) -> float:
         """The time at which the operation ended, by ``time.monotonic()`` of this machine (Linux only)."""
@@ -147,12 +158,12 @@ class Call:
 
     def _wait(self, timeout: float) -> dict[str, Any]:
         try:
-            return self._answer.result(timeout * SLACK)
+            return self._reply.result(timeout * SLACK)
         except TimeoutError:
-            raise self._peer.trouble(f"no answer to {self._op} within {timeout * SLACK:g} s") from None
+            raise self._peer.died_error(f"no answer to {self._op} within {timeout * SLACK:g} s") from None
 
 
-def _renamed(error: dict[str, Any]) -> dict[str, Any]:
+def _error_fields(error: dict[str, Any]) -> dict[str, Any]:
     return {"name": error["name"], "text": error["message"], "causes": error["causes"]}
 
 
@@ -171,8 +182,8 @@ class PeerProcess:
         self._calls: dict[int, Call] = {}
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
-        self._end = ""  # the reason why no more replies will come
-        self._last_words: str | None = None
+        self._end_reason = ""  # the reason why no more replies will come
+        self._final_stderr: str | None = None
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
         self._process = subprocess.Popen(
             argv,
@@ -199,8 +210,8 @@ class PeerProcess:
         """Start an operation; others may be started before it ends."""
         call = Call(self, op)
         with self._lock:
-            if self._end:
-                raise self.trouble(self._end)
+            if self._end_reason:
+                raise self.died_error(self._end_reason)
             number = next(self._numbers)
             self._calls[number] = call
             line = json.dumps({"id": number, "op": op, "args": args})
@@ -209,19 +220,19 @@ class PeerProcess:
                 self._process.stdin.write(line.encode() + b"\n")
                 self._process.stdin.flush()
             except OSError as error:
-                raise self.trouble(f"cannot ask for {op}: {error}") from error
+                raise self.died_error(f"cannot ask for {op}: {error}") from error
         return call
 
     def call(self, op: str, *, timeout: float = 5.0, **args: Any) -> Any:
         """Run an operation and return its result; raises the same errors as `Call.result`."""
         return self.start(op, **args).result(timeout)
 
-    def trouble(self, what: str) -> PeerDied:
+    def died_error(self, what: str) -> PeerDied:
         """An error that contains the standard error output of the process."""
-        tail = self._tail() if self._last_words is None else self._last_words
+        tail = self._stderr_tail() if self._final_stderr is None else self._final_stderr
         return PeerDied(f"peer {self._name} (pid {self.pid}): {what}\n{tail or '(no error output)'}")
 
-    def _tail(self) -> str:
+    def _stderr_tail(self) -> str:
         file = self._stderr.fileno()
         return os.pread(file, 4000, max(0, os.fstat(file).st_size - 4000)).decode(errors="replace")
 
@@ -233,23 +244,23 @@ class PeerProcess:
     def close(self) -> None:
         """End the process and wait for it."""
         with self._lock:
-            self._end = self._end or "it was closed"
+            self._end_reason = self._end_reason or "it was closed"
             assert self._process.stdin is not None
             try:
                 self._process.stdin.close()  # a driver exits when its input ends
             except OSError:
                 pass  # the process has already ended
-        for hasten in (self._process.terminate, self._process.kill):
+        for stop in (self._process.terminate, self._process.kill):
             try:
                 self._process.wait(0.5 * SLACK)
                 break
             except subprocess.TimeoutExpired:
-                hasten()
+                stop()
         self._process.wait(5 * SLACK)
         self._reader.join(5 * SLACK)
         assert self._process.stdout is not None
         self._process.stdout.close()
-        self._last_words = self._tail()
+        self._final_stderr = self._stderr_tail()
         self._stderr.close()
 
     def __enter__(self) -> Self:
@@ -261,17 +272,17 @@ class PeerProcess:
     def _read(self) -> None:
         """Set the result of each call when its reply is read, until the output ends."""
         assert self._process.stdout is not None
-        why = "it ended"
+        reason = "it ended"
         for line in self._process.stdout:
             try:
-                answer = json.loads(line)
-                call = self._calls.pop(answer["id"])
+                reply = json.loads(line)
+                call = self._calls.pop(reply["id"])
             except (ValueError, TypeError, KeyError):
-                why = f"it wrote {line!r}, which answers nothing"
+                reason = f"it wrote {line!r}, which answers nothing"
                 break
-            call._answer.set_result(answer)
+            call._reply.set_result(reply)
         with self._lock:
-            self._end = self._end or why
+            self._end_reason = self._end_reason or reason
             calls, self._calls = self._calls, {}
         for call in calls.values():
-            call._answer.set_exception(self.trouble(self._end))
+            call._reply.set_exception(self.died_error(self._end_reason))

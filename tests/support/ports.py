@@ -10,9 +10,9 @@ __all__ = ["free_port", "ports"]
 
 _WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
-_OURS = range(2_000 + _WORKER, 20_000, _WORKERS)
+_WORKER_PORTS = range(2_000 + _WORKER, 20_000, _WORKERS)
 
-ports = iter(random.sample(_OURS, len(_OURS)) * 10)
+ports = iter(random.sample(_WORKER_PORTS, len(_WORKER_PORTS)) * 10)
 """Ports below those that the system assigns and those of LocalNodes; another process may still use one."""
 
 

@@ -3,7 +3,7 @@
     with FaultProxy(nodes[0]) as proxy:
         proxy.drop_reply("SET")  # the server runs the next SET, its reply never arrives
         ...
-        proxy.heal()
+        proxy.clear_faults()
 
 One thread does all the work. A method that sets a fault returns when the fault is active.
 """
@@ -21,15 +21,15 @@ from types import TracebackType
 from typing import Literal, Self
 
 from .clients import HasAddress
-from .link import Flow, Link, Mark, ReplyFault
 from .ports import ports
+from .proxy_link import Flow, Link, ReplyFault, StreamEvent
 from .socket_options import disable_nagle, reset_on_close
 
 Direction = Literal["up", "down", "both"]
 """Up is from the client to the server, down is from the server to the client."""
 
-_RETRY = 0.001  # seconds until a full socket is tried again
-_CUT_PAUSE = 0.005  # seconds between a cut reply and the reset, so that the client reads the last byte
+_SEND_BACKOFF = 0.001  # seconds until a full socket is tried again
+_RESET_DELAY = 0.005  # seconds from a truncated reply to the reset, so the client reads the last byte
 
 
 class FaultProxy:
@@ -59,20 +59,21 @@ class FaultProxy:
         self.bytes_up = self.bytes_down = self.replies = self.replies_lost = 0
         self.errors: Counter[bytes] = Counter()
         self.host = "127.0.0.1"
-        self._clear_faults()
+        self._reset_fault_state()
         self._links: list[Link] = []
         self._calls: deque[tuple[Callable[[], object], Future[None]]] = deque()
         self._running = True
         self._selector = selectors.DefaultSelector()
-        self._bell, self._ear = socket.socketpair()
-        self._selector.register(self._ear, selectors.EVENT_READ, self._hear)
+        self._wake_writer, self._wake_reader = socket.socketpair()
+        self._selector.register(self._wake_reader, selectors.EVENT_READ, self._run_pending_calls)
         self._listener: socket.socket | None = None
         self.port = self._listen_on_free_port()
         self.url = f"redis://{credentials}{self.host}:{self.port}"
         self._thread = threading.Thread(target=self._run, name=f"fault proxy {self.port}", daemon=True)
         self._thread.start()
 
-    # Faults. They last until ``heal()``, for open and new connections. A fault of a reply happens once.
+    # Faults. They last until ``clear_faults()``, for open and new connections. A fault of a reply happens
+    # once.
 
     def delay(self, up: float = 0.0, down: float = 0.0) -> None:
         """Delay all bytes by this many seconds in each direction; their order does not change."""
@@ -80,15 +81,15 @@ class FaultProxy:
 
     def slice(self, size: int, seconds: float, direction: Direction = "both") -> None:
         """Forward at most ``size`` bytes at a time, and the next ones ``seconds`` later."""
-        self._call(lambda: self._slice.update(dict.fromkeys(_each(direction), (size, seconds))))
+        self._call(lambda: self._slice.update(dict.fromkeys(_directions(direction), (size, seconds))))
 
     def hold(self, direction: Direction = "both") -> None:
-        """Forward nothing, but keep the data until ``heal()``, like a network partition that ends."""
-        self._call(lambda: self._held.update(_each(direction)))
+        """Forward nothing, but keep the data until ``clear_faults()``, like a network partition that ends."""
+        self._call(lambda: self._held.update(_directions(direction)))
 
-    def swallow(self, direction: Direction = "both") -> None:
+    def blackhole(self, direction: Direction = "both") -> None:
         """Read and drop all data and the end of the stream: connections look open, but nothing arrives."""
-        self._call(lambda: self._swallowed.update(_each(direction)))
+        self._call(lambda: self._blackholed.update(_directions(direction)))
 
     def drop_reply(
         self,
@@ -107,7 +108,7 @@ class FaultProxy:
         fault = ReplyFault(command and command.upper(), 0, then, after)
         self._call(lambda: self._reply_faults.append(fault))
 
-    def cut_reply(self, keep: int, command: str | None = None) -> None:
+    def truncate_reply(self, keep: int, command: str | None = None) -> None:
         """Forward only the first ``keep`` bytes of the next reply (to ``command``, if given), then reset."""
         fault = ReplyFault(command and command.upper(), keep, "reset")
         self._call(lambda: self._reply_faults.append(fault))
@@ -115,14 +116,14 @@ class FaultProxy:
     def replace_reply(
         self, error: str, containing: bytes = b"", then: Literal["reset", "pass"] = "pass"
     ) -> None:
-        """Answer with an error in place of the next reply, as a proxy does whose own time limit has passed.
+        """Replace the next reply with an error, as a proxy does after its own timeout.
 
         Args:
             error: its text, such as "ERR Connection timed out".
             containing: replace only a reply with these bytes; default: any reply.
             then: "pass" (default) forwards later replies; "reset" resets the connection.
         """
-        fault = ReplyFault(None, 0, then, containing=containing, instead=f"-{error}\r\n".encode())
+        fault = ReplyFault(None, 0, then, containing=containing, replacement=f"-{error}\r\n".encode())
         self._call(lambda: self._reply_faults.append(fault))
 
     def reset_connections(self) -> None:
@@ -146,14 +147,14 @@ class FaultProxy:
         """Forward new connections to another server."""
         self._upstream = (upstream.host, upstream.port)
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         """End all faults and forward the data that was held or delayed.
 
         A connection that has lost bytes is reset, because a TCP stream cannot continue with missing bytes.
         """
 
-        def heal() -> None:
-            self._clear_faults()
+        def clear_faults() -> None:
+            self._reset_fault_state()
             self._listen()
             for link in list(self._links):
                 if link.lossy:
@@ -162,7 +163,7 @@ class FaultProxy:
                     flow.queue = deque((0.0, item) for _, item in flow.queue)
                     flow.not_before = 0.0
 
-        self._call(heal)
+        self._call(clear_faults)
 
     @property
     def connections(self) -> int:
@@ -183,10 +184,10 @@ class FaultProxy:
         """Close all connections, end the thread, and free the port."""
         if self._running:
             self._running = False
-            self._bell.send(b"!")
+            self._wake_writer.send(b"!")
             self._thread.join()
-            self._bell.close()
-            self._ear.close()
+            self._wake_writer.close()
+            self._wake_reader.close()
 
     def __enter__(self) -> Self:
         return self
@@ -198,11 +199,11 @@ class FaultProxy:
 
     # The methods below run in the proxy's thread, or before it starts; `_call` runs in the caller's thread.
 
-    def _clear_faults(self) -> None:
+    def _reset_fault_state(self) -> None:
         self._delay: dict[str, float] = {"up": 0.0, "down": 0.0}
         self._slice: dict[str, tuple[int, float]] = {}
         self._held: set[str] = set()
-        self._swallowed: set[str] = set()
+        self._blackholed: set[str] = set()
         self._reply_faults: list[ReplyFault] = []
 
     def _call(self, change: Callable[[], object]) -> None:
@@ -211,7 +212,7 @@ class FaultProxy:
             raise RuntimeError("the proxy is closed, or its thread died")
         done: Future[None] = Future()
         self._calls.append((change, done))
-        self._bell.send(b"!")
+        self._wake_writer.send(b"!")
         done.result(10)
 
     def _run(self) -> None:
@@ -221,8 +222,8 @@ class FaultProxy:
                     if self._selector.get_map().get(key.fd) == key:  # a callback before it may have closed it
                         key.data()
                 for link in list(self._links):
-                    self._pass_on(link, link.up)
-                    self._pass_on(link, link.down)
+                    self._forward(link, link.up)
+                    self._forward(link, link.down)
         finally:
             self._stop_listening()
             for link in list(self._links):
@@ -239,8 +240,8 @@ class FaultProxy:
         ]
         return max(0.0, min(due) - time.monotonic()) if due else None
 
-    def _hear(self) -> None:
-        self._ear.recv(4096)
+    def _run_pending_calls(self) -> None:
+        self._wake_reader.recv(4096)
         while self._calls:
             call, done = self._calls.popleft()
             try:
@@ -303,16 +304,16 @@ class FaultProxy:
         except BlockingIOError:
             return
         except OSError:
-            self._add(link, flow, Mark.RESET)
+            self._add(link, flow, StreamEvent.RESET)
             self._selector.unregister(flow.source)
             return
         if not data:
             self._selector.unregister(flow.source)
             if flow is link.down and flow.unparsed:
                 self._add(link, flow, flow.unparsed)
-            self._add(link, flow, Mark.END)
+            self._add(link, flow, StreamEvent.END)
         elif flow is link.up:
-            link.note_commands(data)
+            link.record_commands(data)
             self._add(link, flow, data)
         else:
             for command, part in link.take_replies(data):
@@ -324,7 +325,11 @@ class FaultProxy:
         self.replies += command is not None
         if reply.startswith(b"-"):
             self.errors[reply.split()[0][1:]] += 1
-        matching = (one for one in faults if one.command in (None, command) and one.containing in reply)
+        matching = (
+            candidate
+            for candidate in faults
+            if candidate.command in (None, command) and candidate.containing in reply
+        )
         fault = next(matching, None)
         if fault is None or fault.after:
             if fault is not None:
@@ -333,33 +338,33 @@ class FaultProxy:
             return
         self._reply_faults.remove(fault)
         self.replies_lost += 1
-        sent = fault.instead or reply[: fault.keep]
+        sent = fault.replacement or reply[: fault.keep]
         if sent:
             self._add(link, link.down, sent)
         if fault.then == "reset":
-            self._add(link, link.down, Mark.RESET, _CUT_PAUSE if sent else 0.0)
-        link.lossy |= not fault.instead
-        link.mute = fault.then != "pass"
+            self._add(link, link.down, StreamEvent.RESET, _RESET_DELAY if sent else 0.0)
+        link.lossy |= not fault.replacement
+        link.drops_replies = fault.then != "pass"
 
-    def _add(self, link: Link, flow: Flow, item: bytes | Mark, pause: float = 0.0) -> None:
-        if flow.direction in self._swallowed or (link.mute and flow is link.down):
+    def _add(self, link: Link, flow: Flow, item: bytes | StreamEvent, delay: float = 0.0) -> None:
+        if flow.direction in self._blackholed or (link.drops_replies and flow is link.down):
             link.lossy = True
             return
-        due = time.monotonic() + self._delay[flow.direction] + pause
+        due = time.monotonic() + self._delay[flow.direction] + delay
         if flow.queue:
-            due = max(due, flow.queue[-1][0] + pause)
+            due = max(due, flow.queue[-1][0] + delay)
         flow.queue.append((due, item))
 
-    def _pass_on(self, link: Link, flow: Flow) -> None:
+    def _forward(self, link: Link, flow: Flow) -> None:
         """Forward the data that is due."""
         while link.open and flow.queue and flow.direction not in self._held:
             due, item = flow.queue[0]
             now = time.monotonic()
             if now < max(due, flow.not_before):
                 return
-            if item is Mark.RESET:
+            if item is StreamEvent.RESET:
                 self._reset(link)
-            elif item is Mark.END:
+            elif item is StreamEvent.END:
                 flow.queue.popleft()
                 self._finish(link, flow)
             else:
@@ -368,7 +373,7 @@ class FaultProxy:
                 try:
                     sent = flow.sink.send(item[:size])
                 except BlockingIOError:
-                    flow.not_before = now + _RETRY
+                    flow.not_before = now + _SEND_BACKOFF
                     return
                 except OSError:
                     self._reset(link)
@@ -410,7 +415,7 @@ class FaultProxy:
                 end.close()
 
 
-def _each(direction: Direction) -> tuple[str, ...]:
+def _directions(direction: Direction) -> tuple[str, ...]:
     return ("up", "down") if direction == "both" else (direction,)
 
 

@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import Any
 
 from .clients import HasAddress
-from .peers import INSTALL_LIMIT, Call, PeerProcess, environment, made
+from .peers import INSTALL_TIMEOUT, Call, PeerProcess, build_once, environment
 
 __all__ = ["JavaLock", "JavaPeer", "JavaRedisson", "built", "missing"]
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests/long/interop/redisson"
 OLDEST_JAVA = 17
-SHORT_LIVED = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # half the time for a program that runs seconds
+FAST_START_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # these halve a short run
 
 
 def missing() -> str | None:
@@ -34,16 +34,16 @@ def missing() -> str | None:
 
 
 def built(
-    store: Path = ROOT / "build" / "redisson", limit: float = INSTALL_LIMIT, sources: Path = SOURCES
+    store: Path = ROOT / "build" / "redisson", limit: float = INSTALL_TIMEOUT, sources: Path = SOURCES
 ) -> Path:
     """Return the folder with the compiled driver and its libraries in ``target``, and build it if necessary;
-    see `made`.
+    see `build_once`.
     """
     paths = [sources / "pom.xml", *sorted((sources / "src").glob("*.java"))]
     files = {str(path.relative_to(sources)): path.read_bytes() for path in paths}
-    options = f"MAVEN_OPTS={os.environ.get('MAVEN_OPTS', '')} {' '.join(SHORT_LIVED)}"
+    options = f"MAVEN_OPTS={os.environ.get('MAVEN_OPTS', '')} {' '.join(FAST_START_OPTIONS)}"
     maven = ["mvn", "--batch-mode", "--quiet", "compile", "dependency:copy-dependencies"]
-    return made(store, files, ["env", options, *maven], limit)
+    return build_once(store, files, ["env", options, *maven], limit)
 
 
 class JavaPeer(PeerProcess):
@@ -53,9 +53,9 @@ class JavaPeer(PeerProcess):
         tuning: options for Java; by default they suit a program that runs seconds.
     """
 
-    def __init__(self, tuning: Sequence[str] = SHORT_LIVED) -> None:
+    def __init__(self, tuning: Sequence[str] = FAST_START_OPTIONS) -> None:
         target = built() / "target"
-        # There is no logger, and it need not say so.
+        # Suppress SLF4J's warning that no logger is configured.
         options = [*tuning, "-Xmx256m", "-Dslf4j.internal.verbosity=ERROR"]
         super().__init__("java", ["java", *options, "-cp", f"{target}/classes:{target}/lib/*", "Driver"])
 
@@ -86,8 +86,8 @@ class JavaRedisson:
             thread: the thread that runs it, by any name; None for one that runs nothing else.
             args: its arguments.
         """
-        own = None if thread is None else f"{self.id} {thread}"
-        return self._peer.start(op, client=self.id, thread=own, **args)
+        thread_id = None if thread is None else f"{self.id} {thread}"
+        return self._peer.start(op, client=self.id, thread=thread_id, **args)
 
     def call(self, op: str, *, timeout: float = 5.0, **args: Any) -> Any:
         """Run an operation and return its result, as `start` and `Call.result` do."""
@@ -117,19 +117,19 @@ class JavaLock:
 
     def __init__(self, client: JavaRedisson, name: str, thread: str, type: str) -> None:
         self._client, self._thread = client, thread
-        self._which = {"name": name, "type": type}
-        self.owner: bytes = self._mine("owner").encode()
+        self._identity = {"name": name, "type": type}
+        self.owner: bytes = self._call_as_owner("owner").encode()
 
     def _start(self, op: str, **args: Any) -> Call:
-        return self._client.start(f"lock.{op}", thread=self._thread, **self._which, **args)
+        return self._client.start(f"lock.{op}", thread=self._thread, **self._identity, **args)
 
-    def _mine(self, op: str, **args: Any) -> Any:
+    def _call_as_owner(self, op: str, **args: Any) -> Any:
         """Run an operation in the thread of the lock, after all that it has started."""
         return self._start(op, **args).result()
 
-    def _any(self, op: str) -> Any:
+    def _call_in_other_thread(self, op: str) -> Any:
         """Run an operation in another thread."""
-        return self._client.call(f"lock.{op}", **self._which)
+        return self._client.call(f"lock.{op}", **self._identity)
 
     def start_lock(self, lease_ms: int | None = None) -> Call:
         """Start to wait for the lock. The call is done when the lock is granted, and records the time."""
@@ -160,29 +160,29 @@ class JavaLock:
         self.start_unlock().result()
 
     def start_count(self, counter: str, times: int) -> Call:
-        """Start to add 1 to a number on the server so many times, each by a GET and a SET under the lock."""
+        """Start to increment a counter ``times`` times, each time with a GET and a SET under the lock."""
         return self._start("count", counter=counter, times=times)
 
     def force_unlock(self) -> bool:
         """Delete the lock, whoever holds it. Returns whether it was held."""
-        return bool(self._any("force_unlock"))
+        return bool(self._call_in_other_thread("force_unlock"))
 
     def is_locked(self) -> bool:
         """Whether any client holds the lock."""
-        return bool(self._any("is_locked"))
+        return bool(self._call_in_other_thread("is_locked"))
 
     def has_sleeper(self) -> bool:
         """Whether a thread of the process waits for the message that some lock is free."""
-        return bool(self._any("has_sleeper"))
+        return bool(self._call_in_other_thread("has_sleeper"))
 
     def ttl_ms(self) -> int:
         """The time until the lease ends, whoever holds the lock; -2 if nobody does."""
-        return int(self._any("ttl_ms"))
+        return int(self._call_in_other_thread("ttl_ms"))
 
     def is_held(self) -> bool:
         """Whether this thread holds the lock."""
-        return bool(self._mine("is_held"))
+        return bool(self._call_as_owner("is_held"))
 
     def hold_count(self) -> int:
         """The number of holds of this thread."""
-        return int(self._mine("hold_count"))
+        return int(self._call_as_owner("hold_count"))

@@ -20,13 +20,13 @@ T = TypeVar("T")
 KEY = b"name"
 TOKEN = b"token"
 WARM_UP_KEY = b"warm-up"  # a ScriptedNode answers its commands, and neither records nor shows them
-LIMIT = 2.0  # seconds; for requests that get replies, so long that it never matters
+REQUEST_TIMEOUT = 2.0  # seconds; for requests that get replies, so long that it never matters
 
 Reply = bytes | Step | Callable[[Argv], bytes | Step | None] | None
 
 
 class Grant(NamedTuple):
-    """What `Engine.renew` starts from."""
+    """The result of an acquisition, as `Engine.renew` expects it."""
 
     maybe_written: int
     started_ns: int
@@ -44,7 +44,7 @@ def attempt(
     *,
     lease: float = 10.0,
     quorum: int | None = None,
-    limit: float = LIMIT,
+    limit: float = REQUEST_TIMEOUT,
 ) -> Votes:
     """Try once to acquire a lock. Times are in seconds (``limit`` x SLACK); default quorum: a majority."""
     votes = engine.votes()
@@ -56,13 +56,13 @@ def attempt(
     return votes
 
 
-def ask(
+def send_request(
     engine: Engine,
     command: Command,
     *args: bytes,
     key: bytes = KEY,
     quorum: int | None = None,
-    limit: float = LIMIT,
+    limit: float = REQUEST_TIMEOUT,
 ) -> Votes:
     """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
     votes = engine.votes()
@@ -77,7 +77,7 @@ def warmed_up(engine: Engine, *commands: Command) -> Engine:
         if len(command.variants) > 1:
             arguments = [b"1"] * (command.argument_count - 1)
             for _ in range(2):
-                ask(engine, command, *arguments, key=WARM_UP_KEY, quorum=len(engine.nodes))
+                send_request(engine, command, *arguments, key=WARM_UP_KEY, quorum=len(engine.nodes))
     return engine
 
 
@@ -86,12 +86,12 @@ def causes(votes: Votes) -> list[str]:
     return [text for _, text in votes.outcomes()]
 
 
-def said(votes: Votes) -> list[int]:
+def node_votes(votes: Votes) -> list[int]:
     """Each node's vote: OPEN, YES, NO or FAULT."""
     return [vote for vote, _ in votes.outcomes()]
 
 
-def by_name(**replies: Reply) -> Answer:
+def by_command(**replies: Reply) -> Answer:
     """An ``Answer`` that chooses the reply by the command's name; the reply to all other commands is ``:0``.
 
     A reply is bytes, a step, None for no reply, or a function of the command's arguments.
@@ -104,7 +104,7 @@ def by_name(**replies: Reply) -> Answer:
     return answer
 
 
-def anew(cases: Iterable[T]) -> Iterator[T]:
+def with_new_engines(cases: Iterable[T]) -> Iterator[T]:
     """Yield the cases, each with new engines, because a node may get the port of an earlier node."""
     for case in cases:
         redbolt.close()
@@ -144,7 +144,7 @@ def fast_forward(clock: Callable[[float], None], call: Callable[[], T]) -> T:
     return running.result()
 
 
-def elsewhere(call: Callable[[], T]) -> T:
+def run_in_other_thread(call: Callable[[], T]) -> T:
     """Run the call in another thread."""
     with ThreadPoolExecutor(1) as pool:
         return pool.submit(call).result(10 * SLACK)

@@ -27,8 +27,9 @@ from .socket_options import disable_nagle
 
 __all__ = ["Count", "Network"]
 
-_TICK = 0.001  # seconds between two looks at the threads
-# A thread also sleeps while it waits for the GIL, so one look is not enough. Only Linux shows the threads.
+_TICK = 0.001  # seconds between two checks of the thread states
+# A thread also sleeps while it waits for the GIL, so one check is not enough. Only Linux exposes thread
+# states.
 _IDLE_TICKS = 6 if Path("/proc/self/task").exists() else 50
 _UNANSWERED_TICKS = 200  # some data has no reply, such as the end of a TLS handshake
 
@@ -77,7 +78,7 @@ class Network(ExitStack):
 
     @contextmanager
     def counting(self, *pids: int) -> Iterator[Count]:
-        """Count what the block waits for. It must not sleep, or the traffic of other threads counts too.
+        """Count the round trips that the block waits for. If it sleeps, other threads' traffic counts too.
 
         Args:
             pids: other processes that make the calls, while the block waits for them.

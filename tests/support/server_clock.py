@@ -1,4 +1,4 @@
-"""A proxy behind which scripts read a clock that the test moves."""
+"""A proxy that makes Lua scripts read a clock that the test controls."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _READ_CLOCK = b"local test_clock = {table.remove(ARGV), table.remove(ARGV)}\n"
 
 
 class ServerClock(Middlebox):
-    """Has the scripts that pass it read ``ms`` in place of ``TIME``. Keys still expire by the real clock.
+    """Makes forwarded scripts read ``ms`` instead of ``TIME``. Keys still expire by the real clock.
 
     It edits the text of such a script, and gives it the time as its last two arguments. ``EVALSHA`` stays
     ``EVALSHA``, so a client takes the same paths as without the proxy.
@@ -32,29 +32,29 @@ class ServerClock(Middlebox):
         self._unparsed: dict[socket.socket, bytes] = {}
         super().__init__(target)
 
-    def _for_server(self, client: socket.socket, data: bytes) -> bytes:
+    def _rewrite_request(self, client: socket.socket, data: bytes) -> bytes:
         rest = self._unparsed.get(client, b"") + data
         commands = []
         while found := parse_command(rest):
-            words, length = found
-            commands.append(command(*self._with_clock(words)))
+            argv, length = found
+            commands.append(command(*self._with_clock(argv)))
             rest = rest[length:]
 
         self._unparsed[client] = rest
         return b"".join(commands)
 
-    def _with_clock(self, words: tuple[bytes, ...]) -> tuple[bytes | int, ...]:
-        name = words[0].upper()
-        if name == b"EVAL" and _TIME.search(words[1]):
-            script = _READ_CLOCK + _TIME.sub(b"test_clock", words[1])
-            self._edited_digests[_digest(words[1])] = _digest(script)
-        elif name == b"EVALSHA" and words[1] in self._edited_digests:
-            script = self._edited_digests[words[1]]
+    def _with_clock(self, argv: tuple[bytes, ...]) -> tuple[bytes | int, ...]:
+        name = argv[0].upper()
+        if name == b"EVAL" and _TIME.search(argv[1]):
+            script = _READ_CLOCK + _TIME.sub(b"test_clock", argv[1])
+            self._edited_digests[_digest(argv[1])] = _digest(script)
+        elif name == b"EVALSHA" and argv[1] in self._edited_digests:
+            script = self._edited_digests[argv[1]]
         else:
-            return words
+            return argv
 
         seconds, milliseconds = divmod(self.ms, 1000)
-        return name, script, *words[2:], 1000 * milliseconds, seconds
+        return name, script, *argv[2:], 1000 * milliseconds, seconds
 
 
 def _digest(script: bytes) -> bytes:

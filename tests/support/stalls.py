@@ -1,8 +1,8 @@
 """A pytest plugin: ``--stalls`` stops each test process, its servers, or both, at random for up to 0.7 s.
 
-A busy machine does the same now and then, so a test of the gate has to bear it. The report of a failed test
-lists the stalls that it met. A shell takes a stopped process for a suspended job, so use the option with
-`make` or with ``--numprocesses``.
+A busy machine does the same occasionally, so every test in the CI checks must tolerate it. The report of a
+failed test lists the stalls that hit it. A shell treats a stopped process as a suspended job, so use the
+option with `make` or with ``--numprocesses``.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ def _stalls(request: pytest.FixtureRequest) -> Iterator[None]:
 
         @wraps(pause)
         def pause_between_stalls(node: LocalNode) -> None:
-            """The end of a stall would resume the server."""
-            with open(log.name) as turn:
-                fcntl.flock(turn, fcntl.LOCK_EX)
+            """Wait for the current stall to end, because its end would resume the paused server."""
+            with open(log.name) as lock_file:
+                fcntl.flock(lock_file, fcntl.LOCK_EX)
                 pause(node)
-                fcntl.flock(turn, fcntl.LOCK_UN)  # a forked child may keep the file open
+                fcntl.flock(lock_file, fcntl.LOCK_UN)  # a forked child may keep the file open
 
         patch.setattr(LocalNode, "pause", pause_between_stalls)
         request.config.stash[_LOG] = log

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING
 from .resp import OK, PONG, error, reply, to_bytes
 
 if TYPE_CHECKING:
-    from .scripted import Peer
+    from .scripted_node import Peer
 
 Argv = tuple[bytes, ...]
 Answer = Callable[[Argv], "bytes | Step | None"]
 """A function from a command to the bytes of its reply, to a step to run instead, or to None for no reply."""
 
-PAUSE = 0.002  # seconds between the pieces of a split reply, so that the client reads each piece separately
+# Seconds between the pieces of a split reply, so that the client reads each piece separately.
+SPLIT_DELAY = 0.002
 
 
 class ScriptError(AssertionError):
@@ -86,7 +87,9 @@ def expect_end() -> Step:
 
 
 def was_reset(peer: Peer) -> bool:
-    """Whether the client has reset the connection. The socket's error would not do: a read may clear it."""
+    """Whether the client has reset the connection. SO_ERROR is unreliable here, because a read may
+    clear it.
+    """
     try:
         peer._socket.getpeername()
     except OSError:
@@ -107,7 +110,7 @@ def send(*data: bytes, may_fail: bool = False) -> Step:
     return Step(f"send({b''.join(data)!r})", run)
 
 
-def split(data: bytes, *positions: int, pause: float = PAUSE) -> Step:
+def split(data: bytes, *positions: int, pause: float = SPLIT_DELAY) -> Step:
     """Send ``data`` in pieces, split at the ``positions`` (ascending), with a pause between the pieces.
 
     TCP_NODELAY is on, so a waiting client reads each piece separately.
@@ -123,7 +126,7 @@ def split(data: bytes, *positions: int, pause: float = PAUSE) -> Step:
     return Step(f"split({data!r}, {positions})", run)
 
 
-def bytewise(data: bytes, pause: float = PAUSE) -> Step:
+def bytewise(data: bytes, pause: float = SPLIT_DELAY) -> Step:
     """Send ``data`` one byte at a time."""
     return split(data, *range(1, len(data)), pause=pause)
 

@@ -1,4 +1,4 @@
-"""A plain model of a `Stock`, and random calls for both."""
+"""A simple reference model of a `Stock`, and random calls to run on both the model and the real stock."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -16,39 +16,39 @@ NAMES = ["a", "a:", "1:a", "a@", "é\0", '"', "\\", '\\"', '":1,"', "a/b", "\n",
 
 @dataclass
 class Entry:
-    """What is known under an id."""
+    """The record that is stored under an ID."""
 
-    call: tuple  # the call that has made it, to recognize a repeat
-    answer: dict
-    state: str  # that of an order; "other" for a delivery, recount or refund; "barred" if only cancelled
+    call: tuple  # the call that created the entry, to recognize a retry
+    result: dict
+    state: str  # an order's state; "other": a delivery, recount or refund; "barred": only cancelled
     cart: dict | None = None
     customer: str | None = None
     limit: int | None = None
-    ends: int = 0
-    sale: int = 0  # to whose limits it counts, once it is sold
-    last_cart: tuple | None = None  # that of the last reserve or change, and its answer
+    expires_ms: int = 0
+    sale: int = 0  # the sale period whose limits the order counts towards, once sold
+    last_cart: tuple | None = None  # the cart and the result of the last reserve or change
 
 
-def shown(count, reserved):
-    """What a caller is told of a count: not less than 0, as long as reservations explain the deficit."""
+def reported_count(count, reserved):
+    """The count that a caller sees: not below 0, as long as reservations explain the deficit."""
     return 0 if -reserved <= count < 0 else count
 
 
-def ended(state):
+def order_ended_error(state):
     error = OrderEnded()
     error.state = state
     return error
 
 
-def refuse_deficits(kind_of_error, rests):
-    error = kind_of_error()
-    error.short = {article: -rest for article, rest in rests.items() if rest < 0}
+def raise_if_short(error_type, remainders):
+    error = error_type()
+    error.short = {article: -rest for article, rest in remainders.items() if rest < 0}
     if error.short:
         raise error
 
 
 class Model:
-    """Keeps the shelf and all orders, and computes the rest from them.
+    """Stores the on-hand counts and all orders, and derives everything else from them.
 
     Attributes:
         events: the name, id, cart and customer of each event that a log must have, except "expire".
@@ -62,15 +62,15 @@ class Model:
         self.events = []
 
     def expire(self):
-        """To be called when the clock has moved."""
+        """Expire overdue reservations. Call this after moving the clock."""
         for entry in self.entries.values():
-            if entry.state == "reserved" and entry.ends <= self.clock.ms:
+            if entry.state == "reserved" and entry.expires_ms <= self.clock.ms:
                 entry.state = "expired"
 
     # ---- reads ----
 
     def available(self, article):
-        return shown(self._free(article), self._reserved(article))
+        return reported_count(self._free(article), self._reserved(article))
 
     def counts(self, articles):
         return {article: Count(self.available(article), self._reserved(article)) for article in articles}
@@ -81,7 +81,7 @@ class Model:
             return None
 
         cart = entry.cart if entry.state in ("reserved", "sold") else {}
-        until = EPOCH + entry.ends * MILLISECOND if entry.state in ("reserved", "expired") else None
+        until = EPOCH + entry.expires_ms * MILLISECOND if entry.state in ("reserved", "expired") else None
         return Order(id, entry.state, cart, entry.customer, until)
 
     def reservations(self, article):
@@ -94,24 +94,24 @@ class Model:
 
     def add(self, cart, id=None):
         if id in self.entries:
-            return self._repeat(id, ("add", cart))
+            return self._replay(id, ("add", cart))
 
         self.shelf.update(cart)
         self._log("add", id, cart)
-        return self._remember(id, ("add", cart), cart)
+        return self._store_result(id, ("add", cart), cart)
 
     def set(self, counts, id):
         if id in self.entries:
-            return self._repeat(id, ("set", counts))
+            return self._replay(id, ("set", counts))
 
         for article, count in counts.items():
             self.shelf[article] = count
         self._log("set", id, counts)
-        return self._remember(id, ("set", counts), counts)
+        return self._store_result(id, ("set", counts), counts)
 
     def adjust(self, differences, id):
         if id in self.entries:
-            return self._repeat(id, ("adjust", differences))
+            return self._replay(id, ("adjust", differences))
 
         shelf = {article: self.shelf[article] + difference for article, difference in differences.items()}
         if short := {
@@ -122,48 +122,48 @@ class Model:
             raise error
         self.shelf.update(differences)
         self._log("set", id, shelf)
-        return self._remember(id, ("adjust", differences), differences)
+        return self._store_result(id, ("adjust", differences), differences)
 
     def take(self, cart, id, customer, limit, ttl=None):
         name = "take" if ttl is None else "reserve"
         call = name, cart, customer
         if id in self.entries:
-            return self._repeat(id, call)
+            return self._replay(id, call)
 
-        self._check_room(cart, customer, limit)
+        self._check_availability(cart, customer, limit)
         entry = self.entries[id or object()] = Entry(call, {}, "reserved", cart, customer, limit)
         if ttl is None:
             self._sell(entry)
-            entry.answer = self._left(cart)
+            entry.result = self._left(cart)
         else:
-            entry.ends = self.clock.ms + 1000 * ttl
-            entry.answer = self._left(cart)
-            entry.last_cart = cart, entry.answer
+            entry.expires_ms = self.clock.ms + 1000 * ttl
+            entry.result = self._left(cart)
+            entry.last_cart = cart, entry.result
         self._log(name, id, cart, customer)
-        return entry.answer
+        return entry.result
 
     reserve = take
 
     def confirm(self, id):
-        entry = self._live(id)
+        entry = self._active_entry(id)
         if entry.state == "reserved":
             self._sell(entry)
             self._log("confirm", id, entry.cart, entry.customer)
 
     def extend(self, id, ttl):
-        entry = self._live(id)
+        entry = self._active_entry(id)
         if entry.state == "reserved":
-            entry.ends = self.clock.ms + 1000 * ttl
+            entry.expires_ms = self.clock.ms + 1000 * ttl
             self._log("extend", id, entry.cart, entry.customer)
 
     def change(self, id, cart):
-        entry = self._live(id)
+        entry = self._active_entry(id)
         if entry.last_cart and entry.last_cart[0] == cart:
             return entry.last_cart[1]
         if entry.state == "sold":
             raise OrderMismatch
 
-        self._check_room(Counter(cart) - Counter(entry.cart), entry.customer, entry.limit)
+        self._check_availability(Counter(cart) - Counter(entry.cart), entry.customer, entry.limit)
         entry.cart = cart
         entry.last_cart = cart, self._left(cart)
         self._log("change", id, cart, entry.customer)
@@ -180,9 +180,9 @@ class Model:
         if id in self.entries:
             if self.entries[id].call != call:
                 raise OrderMismatch
-            return self.entries[id].answer
+            return self.entries[id].result
 
-        entry = self._live(order)
+        entry = self._active_entry(order)
         if entry.state == "reserved" or Counter(cart) - Counter(entry.cart):
             raise OrderMismatch
 
@@ -192,13 +192,13 @@ class Model:
         if not entry.cart:
             entry.state = "cancelled"
         self._log("refund", order, cart, entry.customer)
-        return self._remember(id, call, cart)
+        return self._store_result(id, call, cart)
 
     def reset_limits(self):
         self.sale += 1
         self._log("reset_limits", None, {})
 
-    # ---- parts ----
+    # ---- helpers ----
 
     def _reserved(self, article):
         return sum(entry.cart.get(article, 0) for entry in self.entries.values() if entry.state == "reserved")
@@ -217,23 +217,25 @@ class Model:
             if entry.state == "reserved" or (entry.state == "sold" and entry.sale == self.sale)
         )
 
-    def _check_room(self, more, customer, limit):
+    def _check_availability(self, more, customer, limit):
         if limit:
-            rooms = {article: limit - self._used_by(customer, article) - more[article] for article in more}
-            refuse_deficits(OverLimit, rooms)
-        refuse_deficits(OutOfStock, {article: self._free(article) - more[article] for article in more})
+            allowances = {
+                article: limit - self._used_by(customer, article) - more[article] for article in more
+            }
+            raise_if_short(OverLimit, allowances)
+        raise_if_short(OutOfStock, {article: self._free(article) - more[article] for article in more})
 
     def _sell(self, entry):
         self.shelf.subtract(entry.cart)
         entry.state = "sold"
         entry.sale = self.sale
 
-    def _live(self, id):
+    def _active_entry(self, id):
         entry = self.entries.get(id)
         if entry is None or entry.state == "barred":
-            raise ended("unknown")
+            raise order_ended_error("unknown")
         if entry.state in ("expired", "cancelled"):
-            raise ended(entry.state)
+            raise order_ended_error(entry.state)
         if entry.state == "other":
             raise OrderMismatch
         return entry
@@ -251,54 +253,54 @@ class Model:
         self._log(name, id, entry.cart, entry.customer)
         return True
 
-    def _repeat(self, id, call):
+    def _replay(self, id, call):
         entry = self.entries[id]
         if entry.state in ("barred", "cancelled"):
-            raise ended("cancelled")
+            raise order_ended_error("cancelled")
         if entry.state == "expired":
-            raise ended("expired")
+            raise order_ended_error("expired")
         if entry.call != call:
             raise OrderMismatch
-        return entry.answer
+        return entry.result
 
-    def _remember(self, id, call, cart):
-        answer = self._left(cart)
+    def _store_result(self, id, call, cart):
+        result = self._left(cart)
         if id is not None:
-            self.entries[id] = Entry(call, answer, "other")
-        return answer
+            self.entries[id] = Entry(call, result, "other")
+        return result
 
     def _log(self, event, id, cart, customer=None):
         self.events.append((event, id or "", cart, customer or ""))
 
 
 class RandomCalls:
-    """Makes up the calls of a shop. Most of them name a recent order, and some repeat an earlier call.
+    """Generates the calls of a shop. Most refer to a recent order, and some retry an earlier call.
 
     Args:
-        chance: a seeded `random.Random`.
+        rng: a seeded `random.Random`.
         look_up: gives the `Order` of an id, or None. With it, changes and refunds often fit their order.
     """
 
-    def __init__(self, chance, look_up):
-        self.articles = chance.sample(NAMES, chance.choice([2, 4, 4, 12]))
-        self._chance = chance
+    def __init__(self, rng, look_up):
+        self.articles = rng.sample(NAMES, rng.choice([2, 4, 4, 12]))
+        self._rng = rng
         self._look_up = look_up
-        self._customers = [None, None, *chance.sample(NAMES, 2)]
-        self._id_prefix = chance.choice(NAMES)
+        self._customers = [None, None, *rng.sample(NAMES, 2)]
+        self._id_prefix = rng.choice(NAMES)
         self._order_ids = [self._id_prefix]
-        self._earlier = []
+        self._past_calls = []
 
     def next(self):
         """The name of a method and its keyword arguments."""
-        is_repeat = self._earlier and self._chance.random() < 0.15
-        call = self._chance.choice(self._earlier[-15:]) if is_repeat else self._new_call()
-        self._earlier.append(call)
+        is_retry = self._past_calls and self._rng.random() < 0.15
+        call = self._rng.choice(self._past_calls[-15:]) if is_retry else self._new_call()
+        self._past_calls.append(call)
         return call
 
     def _new_call(self):
-        choice = self._chance.choice
-        new_id = f"{self._id_prefix}{len(self._earlier)}"
-        recent_id = choice([call[1].get("id") for call in self._earlier[-9:]] or [None]) or new_id
+        choice = self._rng.choice
+        new_id = f"{self._id_prefix}{len(self._past_calls)}"
+        recent_id = choice([call[1].get("id") for call in self._past_calls[-9:]] or [None]) or new_id
         order_id = choice([*self._order_ids[-5:], *self._order_ids[-5:], recent_id, new_id])
         optional_id = choice([None, new_id, new_id, new_id, recent_id])
 
@@ -325,23 +327,23 @@ class RandomCalls:
             (3, "order", {"id": order_id}),
             (2, "reservations", {"article": choice(self.articles)}),
         ]
-        [(_, name, arguments)] = self._chance.choices(weighted, [weight for weight, _, _ in weighted])
+        [(_, name, arguments)] = self._rng.choices(weighted, [weight for weight, _, _ in weighted])
 
         if name in ("take", "reserve") and arguments["id"]:
             self._order_ids.append(arguments["id"])
         return name, arguments
 
     def _cart(self, times=1):
-        size = self._chance.choice([1, 1, 1, 2, 2, len(self.articles)])
-        articles = self._chance.sample(self.articles, size)
-        return {article: times * self._chance.choice([1, 1, 2, 3, 7, 21]) for article in articles}
+        size = self._rng.choice([1, 1, 1, 2, 2, len(self.articles)])
+        articles = self._rng.sample(self.articles, size)
+        return {article: times * self._rng.choice([1, 1, 2, 3, 7, 21]) for article in articles}
 
     def _cart_like(self, id):
-        """What an order holds, a part of that, more than that, or any cart."""
+        """Return the order's cart, a subset of it, a superset of it, or a random cart."""
         order = self._look_up(id)
         if order is None or not order.cart:
             return self._cart()
 
-        articles = self._chance.sample(sorted(order.cart), self._chance.randint(1, len(order.cart)))
-        part = {article: self._chance.randint(1, order.cart[article]) for article in articles}
-        return self._chance.choice([order.cart, part, part, order.cart | self._cart(), self._cart()])
+        articles = self._rng.sample(sorted(order.cart), self._rng.randint(1, len(order.cart)))
+        part = {article: self._rng.randint(1, order.cart[article]) for article in articles}
+        return self._rng.choice([order.cart, part, part, order.cart | self._cart(), self._cart()])

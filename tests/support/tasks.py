@@ -15,23 +15,32 @@ from redbolt import ReentrantLock as ThreadReentrantLock
 from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from redbolt.lease import Lease
 
-from . import waiting
-from .all_nodes import ask_all_async
+from . import deployments
+from .all_nodes import run_on_all_async
 from .clients import SLACK, HasAddress, raw
-from .event_loops import run, soon
-from .renewing import lease_of
-from .waiting import NAME, Deployment
+from .deployments import NAME, Deployment
+from .event_loops import eventually_async, run
+from .renewed_locks import lease_of
 
 __all__ = [
-    "AnyLock", "AnyThreadLock", "Cut", "Hand", "Tasks", "all_answered", "connections", "delete", "in_tasks",
-    "otherwise", "refused",
+    "AnyLock",
+    "AnyThreadLock",
+    "AsyncDeployment",
+    "HolderTask",
+    "ProxiedAsyncDeployment",
+    "connection_ids",
+    "delete_lock_key",
+    "in_tasks",
+    "is_refused_to_other_task",
+    "run_in_other_task",
+    "wait_for_all_nodes",
 ]  # fmt: skip
 
 T = TypeVar("T")
 AnyLock: TypeAlias = Lock | RedLock | ReentrantLock
 AnyThreadLock: TypeAlias = ThreadLock | ThreadReentrantLock
-LIMIT = 2.0 * SLACK
-"""Time limit per node in seconds, for tests in which a slow machine must not matter."""
+NODE_TIMEOUT = 2.0 * SLACK
+"""The node timeout in seconds, long enough for a slow machine."""
 
 
 def in_tasks(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
@@ -53,47 +62,49 @@ def in_tasks(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., No
     return call
 
 
-class Tasks(Deployment):
+class AsyncDeployment(Deployment):
     """A `Deployment` that makes locks for tasks, and locks for threads with `thread_lock`."""
 
     def lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyLock:  # type: ignore[override]
         """A lock for tasks. It polls so rarely that a waiter gets the lock only after a notification."""
-        options = {"sleep": 60.0, "engine": self.engine_kind, "node_timeout": LIMIT, **options}
+        options = {"sleep": 60.0, "engine": self.engine_kind, "node_timeout": NODE_TIMEOUT, **options}
         if self.lock_type == "RedLock":
             return RedLock(self.urls, name, timeout, **options)
         lock_type = Lock if self.lock_type == "Lock" else ReentrantLock
         return lock_type(self.urls[0], name, timeout, **options)
 
     def thread_lock(self, name: str = NAME, timeout: float | None = 10, **options: Any) -> AnyThreadLock:
-        """The same lock for threads, or of the ``classes`` that were given."""
-        return super().lock(name, timeout, node_timeout=LIMIT, **options)  # type: ignore[arg-type]
+        """Like `lock`, but for threads, or from the deployment's ``classes``."""
+        return super().lock(name, timeout, node_timeout=NODE_TIMEOUT, **options)  # type: ignore[arg-type]
 
-    async def hears(self, looks: int = 0) -> None:
-        """Wait until a waiter uses notifications: a server has received more than ``looks`` TTL queries."""
-        await soon(lambda: self.looks() > looks, what="it listens")
-
-
-class Cut(Tasks, waiting.Cut):
-    """`Tasks` whose servers can become unreachable."""
+    async def wait_until_listening(self, ttl_query_count: int = 0) -> None:
+        """Wait until a waiter uses notifications: a server has received more than ``ttl_query_count`` TTL
+        queries.
+        """
+        await eventually_async(lambda: self.ttl_query_count() > ttl_query_count, what="it listens")
 
 
-async def refused(lock: AnyLock) -> bool:
+class ProxiedAsyncDeployment(AsyncDeployment, deployments.ProxiedDeployment):
+    """An `AsyncDeployment` whose servers can become unreachable."""
+
+
+async def is_refused_to_other_task(lock: AnyLock) -> bool:
     """Whether another task fails to acquire the lock."""
-    return not await otherwise(lambda: lock.acquire(blocking=False))
+    return not await run_in_other_task(lambda: lock.acquire(blocking=False))
 
 
-async def all_answered(lock: AnyLock) -> None:
-    """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
+async def wait_for_all_nodes(lock: AnyLock) -> None:
+    """Wait for nodes that are slower than the quorum. A clock jump would otherwise mark them unresponsive."""
     token = lease_of(lock).value
-    await soon(lambda: not lock._lock_engine.pending(token), what="all nodes have answered")
+    await eventually_async(lambda: not lock._lock_engine.pending(token), what="all nodes have answered")
 
 
-async def delete(deployment: Tasks) -> None:
+async def delete_lock_key(deployment: AsyncDeployment) -> None:
     """Delete the key on all servers."""
-    await ask_all_async(deployment.servers, "DEL", NAME)
+    await run_on_all_async(deployment.servers, "DEL", NAME)
 
 
-async def otherwise(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def run_in_other_task(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a call in another task and return its result."""
 
     async def work() -> T:
@@ -102,8 +113,8 @@ async def otherwise(call: Callable[[], Coroutine[Any, Any, T]]) -> T:
     return await asyncio.create_task(work())
 
 
-class Hand:
-    """A task that acquires a lock and holds it until `let_go` is called.
+class HolderTask:
+    """A task that acquires a lock and holds it until `start_release` is called.
 
     Attributes:
         lease: its lease; None until the lock was acquired.
@@ -114,39 +125,39 @@ class Hand:
         self.lock = lock
         self.lease: Lease | None = None
         self._arguments = arguments
-        self._inside, self._go = asyncio.Event(), asyncio.Event()
+        self._acquired, self._may_release = asyncio.Event(), asyncio.Event()
         self.task: Task[bool] = asyncio.create_task(self._work())
 
     async def _work(self) -> bool:
         if not await self.lock.acquire(**self._arguments):
             return False
         self.lease = self.lock.lease
-        self._inside.set()
-        await self._go.wait()
+        self._acquired.set()
+        await self._may_release.wait()
         await self.lock.release()
         return True
 
-    async def inside(self) -> Lease:
+    async def wait_until_held(self) -> Lease:
         """Wait until the task holds the lock, and return the lease."""
-        await soon(lambda: self._inside.is_set() or self.task.done(), what="it holds the lock")
+        await eventually_async(lambda: self._acquired.is_set() or self.task.done(), what="it holds the lock")
         if self.task.done():
             self.task.result()
         assert self.lease is not None
         return self.lease
 
-    async def in_line(self, place: int = 1) -> None:
-        """Wait until the lock's queue has ``place`` waiters."""
+    async def wait_until_queued(self, position: int = 1) -> None:
+        """Wait until the lock's queue has ``position`` waiters."""
         queue = self.lock._wait_queue
-        await soon(lambda: len(queue.waiters) >= place, what=f"{place} stand in line")
+        await eventually_async(lambda: len(queue.waiters) >= position, what=f"{position} stand in line")
 
-    def let_go(self) -> Task[bool]:
+    def start_release(self) -> Task[bool]:
         """Let the task release the lock, as soon as it holds it."""
-        self._go.set()
+        self._may_release.set()
         return self.task
 
 
-def connections(server: HasAddress, besides: Iterable[int] = ()) -> set[int]:
+def connection_ids(server: HasAddress, besides: Iterable[int] = ()) -> set[int]:
     """The ids of a server's clients, without those in ``besides`` and the client that sends this query."""
-    asking = raw(server, "CLIENT", "ID")
+    own_id = raw(server, "CLIENT", "ID")
     clients = re.findall(rb"^id=(\d+) ", raw(server, "CLIENT", "LIST"), re.MULTILINE)
-    return {int(one) for one in clients if int(one) < asking} - set(besides)
+    return {int(client_id) for client_id in clients if int(client_id) < own_id} - set(besides)

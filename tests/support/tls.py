@@ -37,7 +37,7 @@ x509_extensions = extensions
 [names]
 commonName = supplied
 """
-_LONG_AGO = ["-startdate", "200101000000Z", "-enddate", "200102000000Z"]
+_EXPIRED_DATES = ["-startdate", "200101000000Z", "-enddate", "200102000000Z"]
 
 
 class Certificate:
@@ -70,7 +70,7 @@ class Certificate:
             return
         self._run(request)
         (folder / "index.txt").touch()
-        sign = [openssl, "ca", "-config", str(config), "-batch", "-notext", "-selfsign", *_LONG_AGO]
+        sign = [openssl, "ca", "-config", str(config), "-batch", "-notext", "-selfsign", *_EXPIRED_DATES]
         self._run([*sign, "-keyfile", self.key, "-in", self.path, "-out", f"{self.path}.signed"])
         shutil.move(f"{self.path}.signed", self.path)
 
@@ -85,7 +85,7 @@ class Certificate:
         return context
 
 
-class TlsFront:
+class TlsProxy:
     """A TLS server on loopback that forwards all data to a server without TLS; a context manager.
 
     Args:
@@ -121,7 +121,7 @@ class TlsFront:
         """The URL, with the certificate that clients must trust."""
         return f"rediss://{self.host}:{self.port}?ssl_ca_certs={self.ca}"
 
-    def __enter__(self) -> TlsFront:
+    def __enter__(self) -> TlsProxy:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -148,11 +148,11 @@ class TlsFront:
             with connection, self._context.wrap_socket(connection, server_side=True) as client:
                 with socket.create_connection((self._target.host, self._target.port)) as server:
                     disable_nagle(server)
-                    self._pass_on(client, server)
+                    self._forward(client, server)
         except OSError:
             return  # the client or the server has closed the connection
 
-    def _pass_on(self, client: ssl.SSLSocket, server: socket.socket) -> None:
+    def _forward(self, client: ssl.SSLSocket, server: socket.socket) -> None:
         while not self._closing.is_set():
             readable, _, _ = select.select([client, server], [], [], 0.2)
             if client in readable:

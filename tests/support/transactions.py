@@ -20,15 +20,26 @@ from .event_loops import run
 from .requests import InBackground
 
 __all__ = [
-    "LIMIT", "LOCK_TYPES", "NAME", "WAYS", "Data", "Queued", "SoldOut", "commit_by_hand", "free", "in_both",
-    "outcomes", "sell", "user",
+    "APIS",
+    "LOCK_TYPES",
+    "NAME",
+    "NODE_TIMEOUT",
+    "GuardedData",
+    "SoldOut",
+    "TransactionQueue",
+    "as_acl_user",
+    "batch_outcomes",
+    "in_thread_or_task",
+    "run_commit_script",
+    "sell",
+    "wait_until_lock_free",
 ]  # fmt: skip
 
-WAYS = ("threads", "tasks")
+APIS = ("threads", "tasks")
 LOCK_TYPES = ("Lock", "ReentrantLock")
 NAME = "the lock"
-LIMIT = 2.0 * SLACK
-"""Time limit per node in seconds, for tests in which a slow machine must not matter."""
+NODE_TIMEOUT = 2.0 * SLACK
+"""The node timeout in seconds, long enough for a slow machine."""
 
 
 class Block:
@@ -51,18 +62,18 @@ class Block:
             leave(kind, error, trace)
 
 
-class Data:
+class GuardedData:
     """A server with data, and the locks that guard it.
 
     Args:
-        api: one of `WAYS`.
+        api: one of `APIS`.
         engine_kind: the kind of engine.
         server: the server.
         lock_type: the class of the locks; one of `LOCK_TYPES`.
         url: the URL that the library uses; default: that of the server.
 
     Attributes:
-        limit: the time limit per node in seconds.
+        limit: the node timeout in seconds.
     """
 
     def __init__(
@@ -70,7 +81,7 @@ class Data:
     ) -> None:
         self.api, self.engine_kind, self.server, self.lock_type = api, engine_kind, server, lock_type
         self.url = url or server.url
-        self.limit = LIMIT
+        self.limit = NODE_TIMEOUT
 
     def lock(self, name: str = NAME, timeout: float | None = 30, **options: Any) -> Any:
         """Make a lock; each call makes another object."""
@@ -92,14 +103,14 @@ class Data:
         return not self.ask("EXISTS", name)
 
 
-def free(server: HasAddress, name: str = NAME) -> None:
+def wait_until_lock_free(server: HasAddress, name: str = NAME) -> None:
     """Wait until nobody holds the lock."""
     eventually(lambda: not raw(server, "EXISTS", name), 2, "the lock is free")
 
 
-def in_both(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Decorator that runs a test with an argument ``data`` for threads without an event loop, and for tasks
-    in one.
+def in_thread_or_task(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    """Decorator for an async test with a ``data`` argument. For the thread API it runs the test without an
+    event loop, and for the asyncio API in a task.
     """
 
     @functools.wraps(test)
@@ -123,16 +134,16 @@ def in_both(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
     return call
 
 
-class Queued:
+class TransactionQueue:
     """Transactions that wait behind a first one, in threads or in tasks of one event loop.
 
     Each is a function of the transaction; its attribute ``keys`` are the keys that it reads.
     """
 
-    def __init__(self, data: Data) -> None:
+    def __init__(self, data: GuardedData) -> None:
         self.data = data
-        self._desk = LoopThread() if data.api == "tasks" else None
-        self._threads = Data("threads", data.engine_kind, data.server, data.lock_type, data.url)
+        self._loop_thread = LoopThread() if data.api == "tasks" else None
+        self._threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type, data.url)
         self._threads.limit = data.limit
         self._first = self._threads.lock()
 
@@ -142,11 +153,11 @@ class Queued:
 
     @property
     def waiting(self) -> int:
-        """How many wait for their turn."""
+        """The number of waiters in the local queue."""
         return len(self._first._wait_queue.waiters)
 
     def add(self, block: Any, **options: Any) -> InBackground[None]:
-        """Start a transaction, and wait until it stands in line, if the lock is taken."""
+        """Start a transaction. If the lock is held, wait until the transaction is queued."""
 
         def in_thread() -> None:
             with self._threads.lock().transaction(*block.keys, **options) as tx:
@@ -159,7 +170,7 @@ class Queued:
         return self._start(in_thread, in_task, not self.data.is_free())
 
     def update(self, function, *keys, waits=True, **options):
-        """Start an update, and wait until it stands in line. Its lock has the options ``function.lock``."""
+        """Start an update, and wait until it is queued. Its lock gets the options in ``function.lock``."""
 
         def call():
             return self.data.lock(**{"timeout": None} | getattr(function, "lock", {})).update(
@@ -169,16 +180,16 @@ class Queued:
         return self._start(call, call, waits)
 
     def _start(self, in_thread, in_task, waits):
-        before, desk = self.waiting, self._desk
-        made = InBackground(in_thread if desk is None else lambda: desk.do(in_task()))
+        before, loop_thread = self.waiting, self._loop_thread
+        thread = InBackground(in_thread if loop_thread is None else lambda: loop_thread.do(in_task()))
         if waits:
             eventually(lambda: self.waiting > before, what="it stands in line")
-        return made
+        return thread
 
     def close(self) -> None:
         """End the event loop."""
-        if self._desk is not None:
-            self._desk.close()
+        if self._loop_thread is not None:
+            self._loop_thread.close()
 
 
 class SoldOut(Exception):
@@ -193,23 +204,23 @@ def sell(tx):
     return left - 1
 
 
-def outcomes(queue, *functions, keys=("stock",)):
-    """Let the functions wait together. Returns what each caller gets: a result, or the class of an error."""
+def batch_outcomes(queue, *functions, keys=("stock",)):
+    """Queue the functions as one batch of updates. Return each caller's result or exception class."""
     with queue.first():
         pending = [queue.update(function, *getattr(function, "keys", keys)) for function in functions]
         queue.data.ask("CONFIG", "RESETSTAT")
     found = []
-    for one in pending:
+    for update in pending:
         try:
-            found.append(one.result(30))
+            found.append(update.result(30))
         except Exception as error:
             found.append(type(error))
-    free(queue.data.server)
+    wait_until_lock_free(queue.data.server)
     return found
 
 
 @contextmanager
-def user(data, *rules):
+def as_acl_user(data, *rules):
     """Let the locks of ``data`` log in as a user with these ACL rules, whose name is "weak"."""
     data.ask("ACL", "SETUSER", "weak", "reset", "on", ">secret", *rules)
     data.url = data.url.replace("redis://", "redis://weak:secret@")
@@ -219,10 +230,10 @@ def user(data, *rules):
         data.ask("ACL", "DELUSER", "weak")
 
 
-def commit_by_hand(server, changes, number=1, seen=None, edit=lambda text: text):
+def run_commit_script(server, changes, number=1, seen=None, edit=lambda text: text):
     """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
     changes.preconditions = {(item, value, False): None for item, value in (seen or {}).items()}
     script = Script(changes, number, (b"receipt",), (b"token", b"", b"", b""), pack_arguments)
     _, keys, packed = script.arguments
-    words = packed[4:].split(b"\r\n")[1::2]
-    return raw(server, "EVAL", edit(script.command.variants[1][1]), keys, NAME, *words)
+    arguments = packed[4:].split(b"\r\n")[1::2]
+    return raw(server, "EVAL", edit(script.command.variants[1][1]), keys, NAME, *arguments)

@@ -12,7 +12,7 @@ from .optional_programs import find_program
 HOST = "127.0.0.1"
 
 
-def listens(port):
+def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex((HOST, port)) == 0
 
@@ -34,7 +34,7 @@ def sharding_proxy(nodes, folder, hash_tags=False):
     options = [f"--conf-file={config}", f"--stats-addr={HOST}", f"--stats-port={stats_port}"]
     with subprocess.Popen([program, *options], stderr=subprocess.DEVNULL) as proxy:
         try:
-            eventually(lambda: listens(port), what="the proxy listens")
+            eventually(lambda: is_listening(port), what="the proxy listens")
             yield f"redis://{HOST}:{port}"
         finally:
             proxy.kill()

@@ -21,23 +21,23 @@ from redbolt._redis.commands import (
 )
 from redbolt.lease import Lease
 
-from .all_nodes import ask_all
+from .all_nodes import run_on_all
 from .clients import SLACK, HasAddress, eventually, raw
+from .deployments import NAME, Deployment, release_with_retry
 from .requests import InBackground
-from .waiting import NAME, Deployment, let_go
 
 __all__ = [
     "AnyLock",
+    "HeldSection",
     "Holder",
-    "Stay",
     "Waiters",
-    "count_writes",
-    "left",
-    "line",
-    "nothing_left",
+    "assert_no_keys_left",
+    "remaining_keys",
     "token_on",
     "tokens_on",
-    "writes",
+    "waiters",
+    "write_commands",
+    "write_names",
 ]
 
 AnyLock: TypeAlias = Lock | ReentrantLock
@@ -82,26 +82,26 @@ class Waiters:
         Returns:
             The thread; its result is whether the lock was acquired.
         """
-        mine = lock or self._make()
+        own_lock = lock or self._make()
         before = set(self.queue.waiters)
 
         def work() -> bool:
-            if not mine.acquire(**arguments):  # type: ignore[arg-type]
+            if not own_lock.acquire(**arguments):  # type: ignore[arg-type]
                 return False
             self.served.append(number)
             if inside is not None:
-                inside(mine)
+                inside(own_lock)
             if not keep:
-                let_go(mine)
+                release_with_retry(own_lock)
             return True
 
         thread = InBackground(work)
         self.threads.append(thread)
 
-        def stands() -> bool:
+        def is_queued() -> bool:
             return bool(set(self.queue.waiters) - before) or not thread.is_alive()
 
-        eventually(stands, what="it stands in line")
+        eventually(is_queued, what="it stands in line")
         return thread
 
     def join_all(self, numbers: Iterable[int], **arguments: object) -> None:
@@ -114,7 +114,7 @@ class Waiters:
         """The number of waiters in the queue."""
         return len(self.queue.waiters)
 
-    def listens(self) -> None:
+    def wait_until_listening(self) -> None:
         """Wait until the first waiter in the queue listens to the servers."""
         eventually(lambda: self.queue.waiters[0].listener is not None, what="the first one listens")
 
@@ -138,54 +138,54 @@ def token_on(server: HasAddress, name: str = NAME) -> bytes | None:
 
 def tokens_on(servers: Iterable[HasAddress], name: str = NAME) -> list[bytes | None]:
     """`token_on` for each server."""
-    return ask_all(servers, name, read=token_on)
+    return run_on_all(servers, name, read=token_on)
 
 
-def left(servers: Iterable[HasAddress]) -> dict[str, list[bytes]]:
+def remaining_keys(servers: Iterable[HasAddress]) -> dict[str, list[bytes]]:
     """The keys on each server that has any, without Redisson's unlock latches, which may stay until they
     expire.
     """
     servers = list(servers)
-    found = dict(zip([server.url for server in servers], ask_all(servers, "KEYS", "*"), strict=True))
+    found = dict(zip([server.url for server in servers], run_on_all(servers, "KEYS", "*"), strict=True))
     locks = {url: [key for key in keys if not key.startswith(LATCH)] for url, keys in found.items()}
     return {url: keys for url, keys in locks.items() if keys}
 
 
-def nothing_left(servers: Iterable[HasAddress], timeout: float = 1.0) -> None:
+def assert_no_keys_left(servers: Iterable[HasAddress], timeout: float = 1.0) -> None:
     """Check that no server has a key left after ``timeout`` seconds (x SLACK)."""
     servers = list(servers)
 
-    def clean() -> bool:
-        found = left(servers)
+    def are_empty() -> bool:
+        found = remaining_keys(servers)
         assert not found, str(found)
         return True
 
-    eventually(clean, timeout, "no key is left")
+    eventually(are_empty, timeout, "no key is left")
 
 
 @pytest.fixture
-def line(deployment: Deployment) -> Iterator[Waiters]:
+def waiters(deployment: Deployment) -> Iterator[Waiters]:
     """Waiters for the ``deployment``. At the end the queue must be empty, and no key may be left."""
-    made = Waiters(deployment.lock)
-    yield made
-    made.end()
-    nothing_left(deployment.servers)
+    created = Waiters(deployment.lock)
+    yield created
+    created.end()
+    assert_no_keys_left(deployment.servers)
 
 
-def writes(seen: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
+def write_commands(seen: Iterable[tuple[str, ...]]) -> list[tuple[str, ...]]:
     """The commands from a `Monitor` that may write. A script counts as one command."""
     commands = [argv for argv in seen if PROBE_TOKEN.decode() not in argv]
     return [argv for argv in commands if argv[0] not in READS and not argv[0].startswith(".")]
 
 
-def _shown(body: bytes) -> str:
+def _as_monitor_prints(body: bytes) -> str:
     """The text of a script as MONITOR prints it."""
     return body.decode().replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
 def _scripts(command: Command) -> set[str]:
-    words = [form[1] for form in command.variants if form[0] in (b"EVAL", b"EVALSHA")]
-    return {_shown(word) for word in words if isinstance(word, bytes)}
+    words = [variant[1] for variant in command.variants if variant[0] in (b"EVAL", b"EVALSHA")]
+    return {_as_monitor_prints(word) for word in words if isinstance(word, bytes)}
 
 
 _SCRIPTS = {
@@ -193,7 +193,7 @@ _SCRIPTS = {
     for command in (RELEASE, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_RELEASE, REENTRANT_HAND_OFF)
     for text in _scripts(command)
 }
-_SAME = {
+_PLAIN_NAMES = {
     REENTRANT_ACQUIRE.name: ACQUIRE.name,
     REENTRANT_RELEASE.name: RELEASE.name,
     REENTRANT_HAND_OFF.name: HAND_OFF.name,
@@ -207,18 +207,18 @@ def _name_of(argv: tuple[str, ...]) -> str:
         return RELEASE.name
     if argv[0] in ("EVAL", "EVALSHA"):
         name = _SCRIPTS.get(argv[1], argv[0])
-        return _SAME.get(name, name)
+        return _PLAIN_NAMES.get(name, name)
     return argv[0]
 
 
-def count_writes(seen: Iterable[tuple[str, ...]]) -> list[str]:
+def write_names(seen: Iterable[tuple[str, ...]]) -> list[str]:
     """The names of the commands that may write: "acquire", "hand off", "release" for every kind of lock.
 
     A script that is sent again by EVAL, because the server did not know its hash, counts once.
     """
     names: list[str] = []
     unknown: set[tuple[str, ...]] = set()
-    for argv in writes(seen):
+    for argv in write_commands(seen):
         name = _name_of(argv)
         if argv[0] == "EVALSHA":
             unknown.add((name, *argv[2:]))
@@ -229,13 +229,13 @@ def count_writes(seen: Iterable[tuple[str, ...]]) -> list[str]:
 
 
 class Holder:
-    """Holds a lock in its own thread until `let_go` is called."""
+    """Holds a lock in its own thread until `start_release` is called."""
 
     def __init__(self, lock: AnyLock) -> None:
         self.lock = lock
         self.lease: Lease
         self.token: bytes
-        self._go, self._held = threading.Event(), threading.Event()
+        self._may_release, self._held = threading.Event(), threading.Event()
         self.releasing = InBackground(self._work)
         eventually(self._held.is_set, what="it holds the lock")
 
@@ -245,16 +245,16 @@ class Holder:
         self.lease = self.lock.lease
         self.token = self.lease.value  # if `token` is read, the next holder gets another token
         self._held.set()
-        self._go.wait()
+        self._may_release.wait()
         self.lock.release()
 
-    def let_go(self) -> InBackground[None]:
+    def start_release(self) -> InBackground[None]:
         """Let the thread release the lock; returns the thread, whose result is that of the release."""
-        self._go.set()
+        self._may_release.set()
         return self.releasing
 
 
-class Stay:
+class HeldSection:
     """An ``inside`` function for `Waiters.join` that holds the lock until `leave` is called."""
 
     def __init__(self) -> None:

@@ -22,8 +22,8 @@ __all__ = ["ZooKeepers", "missing", "require", "start_server"]
 
 JAR = Path("/usr/share/java/zookeeper.jar")
 TICK_MS = 200
-LONGEST_MS = round(20 * TICK_MS * SLACK)  # the longest session
-"""A session lasts from 2 to 20 of these."""
+LONGEST_MS = round(20 * TICK_MS * SLACK)  # the maximum session timeout
+"""A session timeout is between 2 and 20 ticks."""
 
 
 def missing() -> str | None:
@@ -35,11 +35,11 @@ def missing() -> str | None:
 
 def require() -> None:
     """Skip the test if ZooKeeper cannot run on this machine. In CI this is an error."""
-    why = missing()
-    if why is not None:
+    reason = missing()
+    if reason is not None:
         if os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"):
-            raise RuntimeError(why)
-        pytest.skip(why)
+            raise RuntimeError(reason)
+        pytest.skip(reason)
 
 
 def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
@@ -67,18 +67,18 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
 
 
 class ZooKeepers:
-    """Servers that belong together; a context manager.
+    """A ZooKeeper ensemble or standalone server; a context manager.
 
     Args:
-        count: how many.
-        cuttable: whether they reach one another through proxies, for `cut_off`.
-        longest_ms: the longest session that they grant.
+        count: the number of servers.
+        partitionable: whether the servers reach one another through proxies, for `isolate`.
+        longest_ms: the maximum session timeout that they grant.
 
     Attributes:
-        url: all of them, for `redbolt.zookeeper`.
+        url: the URL of all servers, for `redbolt.zookeeper`.
     """
 
-    def __init__(self, count: int = 1, *, cuttable: bool = False, longest_ms: int = LONGEST_MS) -> None:
+    def __init__(self, count: int = 1, *, partitionable: bool = False, longest_ms: int = LONGEST_MS) -> None:
         self._longest_ms = longest_ms
         self._folder = tempfile.TemporaryDirectory()
         self._ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
@@ -87,14 +87,14 @@ class ZooKeepers:
             (source, target, port): FaultProxy(("127.0.0.1", port))
             for source, target in permutations(range(count), 2)
             for port in self._ports[target][1:]
-            if cuttable
+            if partitionable
         }
         self.url = self.url_of(*range(count))
 
     def __enter__(self) -> Self:
         try:
-            for at in range(len(self._ports)):
-                self.start(at)
+            for index in range(len(self._ports)):
+                self.start(index)
             self.wait()
         except BaseException:
             self.__exit__()
@@ -102,58 +102,58 @@ class ZooKeepers:
         return self
 
     def __exit__(self, *error: object) -> None:
-        for at, process in enumerate(self._processes):
+        for index, process in enumerate(self._processes):
             if process is not None:
-                self.kill(at)
+                self.kill(index)
         for link in self._links.values():
             link.close()
         self._folder.cleanup()
 
     def url_of(self, *servers: int) -> str:
-        """The URL of some of them."""
-        return "zk://" + ",".join(f"127.0.0.1:{self._ports[at][0]}" for at in servers)
+        """The URL of the servers with these indexes."""
+        return "zk://" + ",".join(f"127.0.0.1:{self._ports[index][0]}" for index in servers)
 
-    def cut_off(self, at: int) -> None:
-        """Let nothing pass between this server and the others. Its clients still reach it."""
+    def isolate(self, index: int) -> None:
+        """Partition this server from the others. Its clients still reach it."""
         assert self._links, "needs cuttable=True"
         for (source, target, _), link in self._links.items():
-            if at in (source, target):
+            if index in (source, target):
                 link.hold()
 
-    def heal(self) -> None:
-        """End all cuts."""
+    def clear_faults(self) -> None:
+        """End all partitions."""
         for link in self._links.values():
-            link.heal()
+            link.clear_faults()
 
     def _route(self, source: int, target: int, port: int) -> int:
         link = self._links.get((source, target, port))
         return port if link is None else link.port
 
-    def start(self, at: int = 0) -> None:
+    def start(self, index: int = 0) -> None:
         """Start a server, with the data that it had."""
-        home = Path(self._folder.name, str(at))
+        home = Path(self._folder.name, str(index))
         home.mkdir(exist_ok=True)
         lines = [
             f"dataDir={home}", f"tickTime={TICK_MS}", "initLimit=50", "syncLimit=25", "maxClientCnxns=0",
-            f"clientPort={self._ports[at][0]}", "clientPortAddress=127.0.0.1", "admin.enableServer=false",
+            f"clientPort={self._ports[index][0]}", "clientPortAddress=127.0.0.1", "admin.enableServer=false",
             "4lw.commands.whitelist=ruok,srvr", f"maxSessionTimeout={self._longest_ms}",
         ]  # fmt: skip
         if len(self._ports) > 1:
-            for one, (_, *ports) in enumerate(self._ports):
-                quorum, election = (self._route(at, one, port) for port in ports)
-                lines.append(f"server.{one}=127.0.0.1:{quorum}:{election}")
-            (home / "myid").write_text(str(at))
-        self._processes[at] = start_server(home, lines)
+            for member, (_, *ports) in enumerate(self._ports):
+                quorum, election = (self._route(index, member, port) for port in ports)
+                lines.append(f"server.{member}=127.0.0.1:{quorum}:{election}")
+            (home / "myid").write_text(str(index))
+        self._processes[index] = start_server(home, lines)
 
-    def log(self, at: int = 0) -> str:
+    def log(self, index: int = 0) -> str:
         """The output of a server."""
-        return Path(self._folder.name, str(at), "log").read_text()
+        return Path(self._folder.name, str(index), "log").read_text()
 
     def wait(self) -> None:
         """Wait until a majority serves clients."""
         quorum = len(self._ports) // 2 + 1
-        up = lambda: sum(map(bool, self.modes())) >= quorum  # noqa: E731
-        eventually(up, 30, "ZooKeeper serves clients")
+        has_quorum = lambda: sum(map(bool, self.modes())) >= quorum  # noqa: E731
+        eventually(has_quorum, 30, "ZooKeeper serves clients")
 
     def modes(self) -> list[str]:
         """For each server "leader", "follower" or "standalone"; empty if it serves no clients."""
@@ -168,22 +168,22 @@ class ZooKeepers:
         except OSError:
             return ""
 
-    def kill(self, at: int = 0) -> None:
+    def kill(self, index: int = 0) -> None:
         """Kill a server."""
-        process = self._processes[at]
+        process = self._processes[index]
         assert process is not None
         process.kill()
         process.wait()
-        self._processes[at] = None
+        self._processes[index] = None
 
-    def pause(self, at: int = 0) -> None:
+    def pause(self, index: int = 0) -> None:
         """Stop the process: connections stay open, and nothing is answered."""
-        process = self._processes[at]
+        process = self._processes[index]
         assert process is not None
         os.kill(process.pid, signal.SIGSTOP)
 
-    def resume(self, at: int = 0) -> None:
-        """Continue it."""
-        process = self._processes[at]
+    def resume(self, index: int = 0) -> None:
+        """Resume a paused server."""
+        process = self._processes[index]
         assert process is not None
         os.kill(process.pid, signal.SIGCONT)

@@ -9,7 +9,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode
 from tests.support.proxy import FaultProxy
-from tests.support.transactions import LOCK_TYPES, Data, Queued
+from tests.support.transactions import LOCK_TYPES, GuardedData, TransactionQueue
 
 
 @pytest.fixture(params=LOCK_TYPES)
@@ -20,21 +20,21 @@ def lock_type(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def data(api: str, engine_kind: str, lock_type: str, valkey: LocalNode) -> Data:
+def data(api: str, engine_kind: str, lock_type: str, valkey: LocalNode) -> GuardedData:
     """An empty server, for each kind of caller, engine and lock in turn."""
-    return Data(api, engine_kind, valkey, lock_type)
+    return GuardedData(api, engine_kind, valkey, lock_type)
 
 
 @pytest.fixture
-def queue(data: Data) -> Iterator[Queued]:
+def queue(data: GuardedData) -> Iterator[TransactionQueue]:
     """Transactions that wait behind one another, for each kind of `data`."""
-    made = Queued(data)
+    made = TransactionQueue(data)
     yield made
     made.close()
 
 
 @pytest.fixture
-def proxy(data: Data) -> Iterator[FaultProxy]:
+def proxy(data: GuardedData) -> Iterator[FaultProxy]:
     """A proxy between the locks of `data` and their server."""
     with FaultProxy(data.server) as made:
         data.url = made.url

@@ -12,12 +12,12 @@ import redbolt.asyncio
 from redbolt import Field, LockLost, Member, TransactionError
 from redbolt._transaction.batch import Run
 from tests.support.clients import eventually, raw
-from tests.support.transactions import NAME, Data, Queued, SoldOut, outcomes, sell
-from tests.support.waiting import calls
+from tests.support.deployments import command_calls
+from tests.support.transactions import NAME, GuardedData, SoldOut, TransactionQueue, batch_outcomes, sell
 
 
 def with_(function, **attributes):
-    """Another function that does the same, with the attributes that `outcomes` reads."""
+    """Another function that does the same, with the attributes that `batch_outcomes` reads."""
 
     def same(tx):
         return function(tx)
@@ -46,7 +46,7 @@ def test_the_limit_of_replies_is_that_of_each_caller(valkey, engine_kind):
 def test_the_limit_of_reads_includes_what_the_batch_has_written(queue):
     queue.data.ask("SET", "stored", "x" * 150_000)
     reads_both = with_(lambda tx: None, keys=["stored", "new"])
-    assert outcomes(queue, lambda tx: tx.set("new", "x" * 150_000), reads_both) == [None, ValueError]
+    assert batch_outcomes(queue, lambda tx: tx.set("new", "x" * 150_000), reads_both) == [None, ValueError]
 
 
 @pytest.mark.parametrize("size", [2_000, 50_000, 150_000])
@@ -78,7 +78,7 @@ def test_callers_with_keys_of_their_own_are_batched(valkey, engine_kind):
     raw(valkey, "CONFIG", "RESETSTAT")
     together(valkey, engine_kind, *map(buyer, range(100)))
     assert raw(valkey, "SCARD", "buyers") == 100
-    assert calls(valkey, "EVALSHA") < 15
+    assert command_calls(valkey, "EVALSHA") < 15
 
 
 def test_errors_of_the_server_cost_each_function_two_runs_at_most(queue):
@@ -88,7 +88,7 @@ def test_errors_of_the_server_cost_each_function_two_runs_at_most(queue):
 
     runs = []
     queue.data.ask("RPUSH", "list", 1)
-    assert outcomes(queue, *[refused] * 8) == [TransactionError] * 8
+    assert batch_outcomes(queue, *[refused] * 8) == [TransactionError] * 8
     assert len(runs) <= 16
 
 
@@ -118,7 +118,7 @@ def random_function(rng):
 def test_a_batch_equals_its_functions_one_by_one(queue, seeds):
     def play(groups):
         queue.data.ask("DEL", "a", "b")
-        found = [result for group in groups for result in outcomes(queue, *group)]
+        found = [result for group in groups for result in batch_outcomes(queue, *group)]
         return found, [queue.data.ask("TYPE", key) for key in "ab"], queue.data.ask("MGET", "a", "b")
 
     for seed in seeds:
@@ -133,7 +133,7 @@ def test_a_key_that_a_caller_has_only_read_is_not_checked_for_it(queue):
         tx["stock"] = 7
 
     runs = []
-    assert outcomes(queue, sell, restock, sell) == [SoldOut, None, 6]
+    assert batch_outcomes(queue, sell, restock, sell) == [SoldOut, None, 6]
     assert runs == [1]
 
 
@@ -144,7 +144,8 @@ def test_a_function_runs_where_its_caller_would_run_it(data):
         return asyncio._get_running_loop() is not None
 
     queues = {
-        api: Queued(Data(api, data.engine_kind, data.server, data.lock_type)) for api in ("threads", "tasks")
+        api: TransactionQueue(GuardedData(api, data.engine_kind, data.server, data.lock_type))
+        for api in ("threads", "tasks")
     }
     order = ["threads", "tasks", "tasks", "threads", "threads", "tasks"]
     with queues["threads"].first():
@@ -169,20 +170,20 @@ def overrun(queue, clock):
 def test_the_function_of_another_caller_does_not_cost_the_holder_its_lease(queue, clock):
     queue.data.ask("SET", "stock", 2)
     holder, slow = with_(sell, lock={"timeout": 30}), with_(overrun(queue, clock), lock={"timeout": 30})
-    assert sorted(outcomes(queue, holder, slow)) == [0, 1]
+    assert sorted(batch_outcomes(queue, holder, slow)) == [0, 1]
 
 
 def test_nor_does_one_that_turns_out_to_need_a_commit_of_its_own(queue, clock):
     queue.data.ask("SET", "stock", 2)
     slow = overrun(queue, clock)
     logs = with_(lambda tx: tx.run("INCR", "sales") or slow(tx), lock={"timeout": 30})
-    assert sorted(outcomes(queue, with_(sell, lock={"timeout": 30}), logs)) == [0, 1]
+    assert sorted(batch_outcomes(queue, with_(sell, lock={"timeout": 30}), logs)) == [0, 1]
 
 
 def test_a_function_has_the_lease_of_its_own_lock(queue, clock):
     queue.data.ask("SET", "stock", 2)
     holder, slow = with_(sell, lock={"timeout": 300}), with_(overrun(queue, clock), lock={"timeout": 30})
-    assert outcomes(queue, holder, slow) == [1, LockLost]
+    assert batch_outcomes(queue, holder, slow) == [1, LockLost]
 
 
 class TimeLimit(Exception):
@@ -206,7 +207,7 @@ def test_an_exception_that_is_thrown_into_the_holder_stays_there(queue, kind):
 
     kinds = [kind]
     queue.data.ask("SET", "stock", 2)
-    assert outcomes(queue, sell, sell, struck) == [kind, 1, 0]
+    assert batch_outcomes(queue, sell, sell, struck) == [kind, 1, 0]
 
 
 @pytest.mark.parametrize("api", ["threads"])
@@ -218,7 +219,7 @@ def test_it_stays_there_if_the_function_fails_as_well(queue):
         return next(iter(()))
 
     runs = []
-    assert outcomes(queue, lambda tx: None, fails) == [TimeLimit, StopIteration]
+    assert batch_outcomes(queue, lambda tx: None, fails) == [TimeLimit, StopIteration]
 
 
 def test_the_exception_of_a_function_reaches_its_caller(queue):
@@ -227,12 +228,12 @@ def test_the_exception_of_a_function_reaches_its_caller(queue):
             raise errors.pop()
 
     errors = [TimeLimit]
-    assert outcomes(queue, lambda tx: 1, only_once, lambda tx: int(None)) == [1, TimeLimit, TypeError]
+    assert batch_outcomes(queue, lambda tx: 1, only_once, lambda tx: int(None)) == [1, TimeLimit, TypeError]
 
 
 def test_so_does_an_error_that_would_not_come_again(queue):
     divisors = iter([0, 1, 1])  # as from a clock, or from random numbers
-    assert outcomes(queue, lambda tx: 1, lambda tx: 2 // next(divisors)) == [1, ZeroDivisionError]
+    assert batch_outcomes(queue, lambda tx: 1, lambda tx: 2 // next(divisors)) == [1, ZeroDivisionError]
 
 
 @pytest.mark.parametrize("api", ["threads"])
@@ -262,7 +263,7 @@ def test_a_caller_that_has_left_before_its_function_began_is_not_written(queue, 
 
 
 def test_a_caller_with_a_fence_runs_alone(valkey, engine_kind):
-    queue = Queued(Data("threads", engine_kind, valkey))
+    queue = TransactionQueue(GuardedData("threads", engine_kind, valkey))
     function = with_(lambda tx: threading.get_ident(), lock={"fence": True})
     with queue.first():
         pending = [queue.update(function) for _ in range(3)]

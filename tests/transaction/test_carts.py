@@ -11,7 +11,7 @@ from redbolt import LockError, LockLost, LockTimeout
 from redbolt.local import LocalCluster
 from tests.support.event_loops import awaited
 from tests.support.requests import InBackground
-from tests.support.transactions import Block, free, in_both
+from tests.support.transactions import Block, in_thread_or_task, wait_until_lock_free
 
 CART = ("chair", "table", "lamp", "coupon")
 
@@ -42,10 +42,10 @@ def check_out(request, data):
 
     yield check_out
     for name in CART:
-        free(data.server, f"lock:{name}")
+        wait_until_lock_free(data.server, f"lock:{name}")
 
 
-@in_both
+@in_thread_or_task
 async def test_whole_or_not_at_all(data, check_out):
     data.ask("SET", "coupon", 1)
     with pytest.raises(LockLost):
@@ -79,7 +79,7 @@ def test_carts_that_overlap(data, check_out):
     assert data.ask("MGET", *CART) == [b"%d" % (100 - sum(name in cart for cart in carts)) for name in CART]
 
 
-@in_both
+@in_thread_or_task
 async def test_not_inside_a_block_of_a_member(data):
     lock = data.lock()
     async with Block(lock):

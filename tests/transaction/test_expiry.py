@@ -7,7 +7,7 @@ import redis
 
 from redbolt import Field, Member, TransactionConflict
 from redbolt._transaction.commands import makes_permanent
-from tests.support.transactions import in_both, user
+from tests.support.transactions import as_acl_user, in_thread_or_task
 
 FIELD = Field("key", "f")
 
@@ -43,7 +43,7 @@ def create(data, item, life_ms=None):
         data.ask("PEXPIRE", "key", life_ms)
 
 
-@in_both
+@in_thread_or_task
 async def test_a_key_that_expires_is_a_conflict_only_if_it_would_become_permanent(data, clock):
     for name, (item, write, is_written) in WRITES.items():
         create(data, item, 3_000)
@@ -61,7 +61,7 @@ async def test_a_key_that_expires_is_a_conflict_only_if_it_would_become_permanen
         data.ask("DEL", "key")
 
 
-@in_both
+@in_thread_or_task
 async def test_a_change_without_the_lock_stays_a_conflict(data):
     for life_ms, change in ((None, "DEL key"), (600_000, "DEL key"), (900, "SET key 9 PX 60000")):
         create(data, "key", life_ms)
@@ -98,7 +98,7 @@ def test_no_key_becomes_permanent_unnoticed(valkey):
     assert permitted > 400
 
 
-@in_both
+@in_thread_or_task
 async def test_an_assigned_field_keeps_its_time_to_live(data):
     data.ask("HSET", "key", "f", 1, "g", 1, "permanent", 1)
     data.ask("HEXPIRE", "key", 100, "FIELDS", 2, "f", "g")
@@ -110,9 +110,9 @@ async def test_an_assigned_field_keeps_its_time_to_live(data):
     assert data.ask("HMGET", "key", "f", "permanent", "new") == [b"2"] * 3
 
 
-@in_both
+@in_thread_or_task
 async def test_a_field_can_be_assigned_without_the_rights_for_its_time_to_live(data):
-    with user(data, "~*", "&*", "+@all", "-hpexpiretime", "-hpexpireat"):
+    with as_acl_user(data, "~*", "&*", "+@all", "-hpexpiretime", "-hpexpireat"):
         data.ask("ACL", "LOG", "RESET")
         async with data.block() as tx:
             tx[FIELD] = 2

@@ -10,7 +10,7 @@ from redbolt._redis.packing import pack_arguments, pack_command
 from redbolt._transaction import call
 from redbolt._transaction.keys import DataKeys
 from redbolt.local import LocalCluster
-from tests.support.transactions import in_both
+from tests.support.transactions import in_thread_or_task
 
 
 @pytest.fixture(autouse=True)
@@ -18,7 +18,7 @@ def _nothing_known():
     call._reads_cache.clear()
 
 
-@in_both
+@in_thread_or_task
 async def test_another_lock_reads_known_keys_without_a_check(data, monkeypatch):
     async with data.block("stock", lock=data.lock("first")) as tx:
         tx["stock"] = 1
@@ -35,7 +35,7 @@ def test_a_known_key_cannot_be_that_of_the_lock(data):
         data.lock("second").transaction("stock", "second")
 
 
-@in_both
+@in_thread_or_task
 async def test_further_keys_stay_with_their_transaction(data):
     async with data.block("stock", lock=data.lock("first")) as tx:
         tx["second"] = 1

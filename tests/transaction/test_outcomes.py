@@ -16,7 +16,15 @@ from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_s
 from redbolt.lease import State
 from tests.support.clients import eventually
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Queued, SoldOut, in_both, outcomes, sell, user
+from tests.support.transactions import (
+    NAME,
+    SoldOut,
+    TransactionQueue,
+    as_acl_user,
+    batch_outcomes,
+    in_thread_or_task,
+    sell,
+)
 
 OOM = "-OOM command not allowed when used memory > 'maxmemory'."
 NOPERM = "-NOPERM No permissions to access a key"
@@ -69,17 +77,17 @@ def decide(answers, age_ns=0):
 
 
 def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):
-    queue = Queued(data)
+    queue = TransactionQueue(data)
     data.ask("SET", "stock", 10)
-    assert outcomes(queue, sell) == [9]  # loads the script
+    assert batch_outcomes(queue, sell) == [9]  # loads the script
     for error, left in (("ERR Connection timed out", 9), ("PROXYERR the backend is gone", 6)):
         proxy.replace_reply(error, containing=b"DONE")
-        assert outcomes(queue, sell, sell, sell) == [left - 1, left - 2, left - 3]
+        assert batch_outcomes(queue, sell, sell, sell) == [left - 1, left - 2, left - 3]
     assert (proxy.replies_lost, data.ask("GET", "stock")) == (2, b"3")
     queue.close()
 
 
-@in_both
+@in_thread_or_task
 async def test_an_error_of_a_proxy_does_not_lose_the_replies(data, proxy):
     data.ask("RPUSH", "jobs", "first job", "second job")
     async with data.block() as tx:
@@ -108,12 +116,12 @@ def test_an_unknown_outcome_concerns_those_who_have_written(data, proxy, fast_re
             tx["stock"] = tx["stock"]
 
     data.ask("SET", "stock", 1)
-    with closing(Queued(data)) as queue:
-        found = outcomes(queue, holder, sell, sell)
+    with closing(TransactionQueue(data)) as queue:
+        found = batch_outcomes(queue, holder, sell, sell)
     assert found == [ReleaseUnconfirmed if holder_writes else None, ReleaseUnconfirmed, SoldOut]
 
 
-@in_both
+@in_thread_or_task
 async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, fast_resends):
     with pytest.raises(ReleaseUnconfirmed, match=r"is not known.*the backend is gone"):
         async with data.block() as tx:
@@ -123,11 +131,11 @@ async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, 
     assert data.ask("GET", "key") == b"1"
 
 
-@in_both
+@in_thread_or_task
 async def test_the_outcome_is_known_without_the_right_to_get_the_receipt(data, proxy):
     async with data.block(lock=data.lock(url=data.server.url)) as tx:  # loads the script
         tx["key"] = 0
-    with user(data, "~*", "&*", "+@all", "-get", f"(~{NAME.replace(' ', '?')} +get)"):
+    with as_acl_user(data, "~*", "&*", "+@all", "-get", f"(~{NAME.replace(' ', '?')} +get)"):
         async with data.block() as tx:
             tx["key"] = 1
             proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
@@ -137,8 +145,8 @@ async def test_the_outcome_is_known_without_the_right_to_get_the_receipt(data, p
 @pytest.mark.parametrize("lock_type", ["ReentrantLock"])
 def test_an_error_after_the_data_is_written_is_no_refusal(data):
     """The script may not give the lock to the next holder."""
-    with user(data, "~*", "&*", "+@all"):
-        queue = Queued(data)
+    with as_acl_user(data, "~*", "&*", "+@all"):
+        queue = TransactionQueue(data)
         with queue.first() as tx:
             tx["key"] = 1
             waiter = queue.update(lambda tx: None)
@@ -171,7 +179,7 @@ def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, ha
     before = proxy.connections
     clock(11)
     eventually(lambda: proxy.connections > before, what="the watchdog connects to renew the lease")
-    proxy.heal()
+    proxy.clear_faults()
     committing.result()
     assert (data.ask("GET", "key"), losses) == (b"1", [])
 

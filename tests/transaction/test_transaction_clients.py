@@ -7,7 +7,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._base.log import warn_once
 from redbolt._clients.key_names import KeyForm, check_data_key
-from tests.support.transactions import in_both
+from tests.support.transactions import in_thread_or_task
 
 
 class Tenant(redis.Redis):
@@ -52,7 +52,7 @@ async def increment(data, lock, key):
     ],
     ids=["prefix", "encoding", "both"],
 )
-@in_both
+@in_thread_or_task
 async def test_each_lock_follows_its_own_client(data, plain_first, settings, key, whole, advice):
     if plain_first:
         lock_of(data)
@@ -64,7 +64,7 @@ async def test_each_lock_follows_its_own_client(data, plain_first, settings, key
     assert [data.ask("GET", key), data.ask("GET", whole)] == [b"1", b"1"]
 
 
-@in_both
+@in_thread_or_task
 async def test_keys_that_were_checked_for_another_client_are_checked_again(data):
     plain, odd = lock_of(data, name="shop:lock"), lock_of(data, Tenant)
     for _ in range(2):
@@ -74,7 +74,7 @@ async def test_keys_that_were_checked_for_another_client_are_checked_again(data)
                 odd.transaction("stock")
 
 
-@in_both
+@in_thread_or_task
 async def test_keys_that_are_only_written_are_checked(data):
     lock_of(data)
     async with data.block(lock=lock_of(data, Tenant)) as tx:
@@ -87,7 +87,7 @@ async def test_keys_that_are_only_written_are_checked(data):
 
 
 @pytest.mark.parametrize("kind", [redbolt.Field, redbolt.Member])
-@in_both
+@in_thread_or_task
 async def test_fields_and_members_are_checked_against_the_encoding(data, kind):
     odd = lock_of(data, Tenant, encoding="latin-1")
     with pytest.raises(ValueError, match=r"in latin-1, .* b's\\xfc\\xdf'"):
@@ -99,7 +99,7 @@ async def test_fields_and_members_are_checked_against_the_encoding(data, kind):
     assert set(stored) == {b"s\xfc\xdf", b"plain", "€".encode(), "süß".encode()}
 
 
-@in_both
+@in_thread_or_task
 async def test_the_keys_of_commands_are_checked_against_the_encoding(data):
     async with data.block(lock=lock_of(data, encoding="latin-1")) as tx:
         for command in (("SET", "größe", 1), ("SET größe 1",), ("MSET", "a", 1, "größe", 2)):
@@ -130,7 +130,7 @@ def test_the_nodes_of_a_lock_are_those_of_its_own_client(kind, grace):
 
 
 @pytest.mark.parametrize("kinds", [(Tenant, OtherTenant), (OtherTenant, Tenant)])
-@in_both
+@in_thread_or_task
 async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
     both = module_of(data).MultiLock(*[lock_of(data, kind) for kind in kinds])
     async with data.block("shop:money", "bank:money", lock=both) as tx:
@@ -140,7 +140,7 @@ async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
         both.transaction("money")
 
 
-@in_both
+@in_thread_or_task
 async def test_only_a_client_that_decodes_is_warned_of_bytes(data, caplog):
     warn_once.cache_clear()
     decoding, plain = lock_of(data, name="b", decode_responses=True), lock_of(data, name="a")

@@ -12,12 +12,12 @@ from redbolt import LockError, TransactionError
 from redbolt._transaction.changes import Changes
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import raw
-from tests.support.transactions import NAME, Block, Data, commit_by_hand, in_both
-from tests.support.waiting import calls
+from tests.support.deployments import command_calls
+from tests.support.transactions import NAME, Block, GuardedData, in_thread_or_task, run_commit_script
 
 
-@in_both
-async def test_it_reads_and_writes_with_the_lock(data: Data) -> None:
+@in_thread_or_task
+async def test_it_reads_and_writes_with_the_lock(data: GuardedData) -> None:
     data.ask("SET", "stock", 5)
     async with data.block("stock", "absent") as tx:
         assert not data.is_free()
@@ -31,21 +31,21 @@ async def test_it_reads_and_writes_with_the_lock(data: Data) -> None:
     assert data.is_free()
 
 
-@in_both
-async def test_it_takes_two_round_trips(data: Data) -> None:
+@in_thread_or_task
+async def test_it_takes_two_round_trips(data: GuardedData) -> None:
     """The receipt of the first commit is the last thing that is set up."""
     lock = data.lock()
     for _ in range(3):
         data.ask("CONFIG", "RESETSTAT")
         async with data.block("key", lock=lock) as tx:
             tx["key"] = int(tx["key"] or -1) + 1
-    assert calls(data.server, "EVALSHA") == (1 if data.lock_type == "Lock" else 2)
-    assert calls(data.server, "EVAL", "DELIFEQ", "TYPE") == 0
+    assert command_calls(data.server, "EVALSHA") == (1 if data.lock_type == "Lock" else 2)
+    assert command_calls(data.server, "EVAL", "DELIFEQ", "TYPE") == 0
     assert data.ask("GET", "key") == b"2"
 
 
-@in_both
-async def test_an_exception_writes_nothing(data: Data) -> None:
+@in_thread_or_task
+async def test_an_exception_writes_nothing(data: GuardedData) -> None:
     data.ask("SET", "key", "before")
     with pytest.raises(ZeroDivisionError):
         async with data.block("key") as tx:
@@ -57,8 +57,8 @@ async def test_an_exception_writes_nothing(data: Data) -> None:
     assert data.is_free()
 
 
-@in_both
-async def test_a_block_that_only_reads(data: Data) -> None:
+@in_thread_or_task
+async def test_a_block_that_only_reads(data: GuardedData) -> None:
     data.ask("SET", "key", "value")
     for _ in range(2):
         async with data.block("key") as tx:
@@ -69,8 +69,8 @@ async def test_a_block_that_only_reads(data: Data) -> None:
     assert data.is_free()
 
 
-@in_both
-async def test_keys_and_values(data: Data) -> None:
+@in_thread_or_task
+async def test_keys_and_values(data: GuardedData) -> None:
     data.ask("MSET", "a", 1, "b", 2, "ü", 3)
     lock = data.lock()
     for keys in (
@@ -101,8 +101,8 @@ async def test_keys_and_values(data: Data) -> None:
         assert data.ask("MGET", *values) == [b"\x00%d", "ü".encode(), b"3", b"0.1", b"", b"x"]
 
 
-@in_both
-async def test_numbers_of_derived_classes(data: Data) -> None:
+@in_thread_or_task
+async def test_numbers_of_derived_classes(data: GuardedData) -> None:
     """Their ``repr`` is no number: ``np.float64(1.5)``, ``<HTTPStatus.OK: 200>``."""
     async with data.block() as tx:
         tx["float"] = numpy.float64(1.5)
@@ -110,8 +110,8 @@ async def test_numbers_of_derived_classes(data: Data) -> None:
     assert data.ask("MGET", "float", "int") == [b"1.5", b"200"]
 
 
-@in_both
-async def test_what_is_deleted(data: Data) -> None:
+@in_thread_or_task
+async def test_what_is_deleted(data: GuardedData) -> None:
     data.ask("MSET", "a", 1, "b", 2, "c", 3)
     data.ask("RPUSH", "list", 1)
     async with data.block("a", "b", "c") as tx:
@@ -127,8 +127,8 @@ async def test_what_is_deleted(data: Data) -> None:
     assert not data.ask("EXISTS", "list")
 
 
-@in_both
-async def test_a_string_in_the_place_of_a_deleted_key_is_new(data: Data) -> None:
+@in_thread_or_task
+async def test_a_string_in_the_place_of_a_deleted_key_is_new(data: GuardedData) -> None:
     """The delete counts, although an assignment follows: the type and the time to live are gone."""
     data.ask("SET", "text", "before", "EX", 100)
     data.ask("RPUSH", "list", 1)
@@ -150,8 +150,8 @@ async def test_a_string_in_the_place_of_a_deleted_key_is_new(data: Data) -> None
     assert data.ask("LRANGE", "list", 0, -1) == [b"1"]
 
 
-@in_both
-async def test_an_assigned_string_keeps_its_time_to_live(data: Data) -> None:
+@in_thread_or_task
+async def test_an_assigned_string_keeps_its_time_to_live(data: GuardedData) -> None:
     for keys in (("key",), ("key", "other")):
         data.ask("SET", "key", "before", "EX", 100)
         async with data.block("key") as tx:
@@ -166,8 +166,8 @@ async def test_an_assigned_string_keeps_its_time_to_live(data: Data) -> None:
         assert data.ask("GET", "key") == b"afterwards"
 
 
-@in_both
-async def test_replies_with_large_numbers(data: Data) -> None:
+@in_thread_or_task
+async def test_replies_with_large_numbers(data: GuardedData) -> None:
     """Those of a script are exact up to 2 ** 53 only."""
     large = 2**60
     data.ask("MSET", "up", large, "down", -large)
@@ -196,14 +196,14 @@ def test_a_server_whose_set_does_not_know_keepttl(valkey: LocalNode) -> None:
         changes.assign(b"b", b"2")
         if with_commands:
             changes.run((b"INCR", b"c"))
-        commit_by_hand(valkey, changes, edit=old)
+        run_commit_script(valkey, changes, edit=old)
         assert raw(valkey, "MGET", "a", "b") == [b"1", b"2"]
         assert 90 < raw(valkey, "TTL", "a") <= 100
         assert raw(valkey, "TTL", "b") == -1
 
 
-@in_both
-async def test_commands_and_their_replies(data: Data) -> None:
+@in_thread_or_task
+async def test_commands_and_their_replies(data: GuardedData) -> None:
     data.ask("SET", "a", 1)
     async with data.block("a") as tx:
         tx["a"] = 5
@@ -224,8 +224,8 @@ async def test_commands_and_their_replies(data: Data) -> None:
     assert data.is_free()
 
 
-@in_both
-async def test_the_lock_can_be_extended_inside(data: Data) -> None:
+@in_thread_or_task
+async def test_the_lock_can_be_extended_inside(data: GuardedData) -> None:
     lock = data.lock()
     async with data.block("key", lock=lock) as tx:
         assert lock.held
@@ -252,7 +252,7 @@ def test_a_redlock_has_none(engine_kind: str, valkeys: LocalNodes) -> None:
 
 
 def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
-    data = Data("threads", engine_kind, node)
+    data = GuardedData("threads", engine_kind, node)
     for lock_type in ("Lock", "ReentrantLock"):
         data.lock_type = lock_type
         raw(node, "FLUSHALL")
@@ -267,8 +267,8 @@ def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
         assert not raw(node, "EXISTS", NAME)
 
 
-@in_both
-async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None:
+@in_thread_or_task
+async def test_a_reentrant_lock_can_be_acquired_again_inside(data: GuardedData) -> None:
     if data.lock_type == "Lock":
         pytest.skip("re-entry inside a transaction does not apply to Lock, which is not reentrant")
     lock = data.lock()
@@ -280,8 +280,8 @@ async def test_a_reentrant_lock_can_be_acquired_again_inside(data: Data) -> None
     assert data.is_free()
 
 
-@in_both
-async def test_a_fence_comes_with_the_data(data: Data) -> None:
+@in_thread_or_task
+async def test_a_fence_comes_with_the_data(data: GuardedData) -> None:
     if data.lock_type != "Lock":
         pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     lock, seen = data.lock(fence=True), []

@@ -11,14 +11,14 @@ import pytest
 from redbolt import Field, LockError, ReleaseUnconfirmed, SetupError, TransactionError
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, raw
-from tests.support.transactions import NAME, Data, in_both, user
-from tests.support.waiting import calls
+from tests.support.deployments import command_calls
+from tests.support.transactions import NAME, GuardedData, as_acl_user, in_thread_or_task
 
 MOST = 200_000
 
 
-@in_both
-async def test_other_types_than_strings(data: Data) -> None:
+@in_thread_or_task
+async def test_other_types_than_strings(data: GuardedData) -> None:
     data.ask("RPUSH", "list", 1)
     with pytest.raises(TransactionError, match=r"cannot read 'list': WRONGTYPE"):
         async with data.block("key", "list"):
@@ -35,8 +35,8 @@ async def test_other_types_than_strings(data: Data) -> None:
         assert data.ask("EXISTS", "key", "more") == 0
 
 
-@in_both
-async def test_a_later_command_that_fails_undoes_all(data: Data) -> None:
+@in_thread_or_task
+async def test_a_later_command_that_fails_undoes_all(data: GuardedData) -> None:
     data.ask("SET", "text", "before", "EX", 100)
     data.ask("HSET", "hash", "field", 1)
     data.ask("RPUSH", "list", 1, 2, 3)
@@ -66,8 +66,8 @@ async def test_a_later_command_that_fails_undoes_all(data: Data) -> None:
     assert data.ask("TTL", "gone") == -1
 
 
-@in_both
-async def test_commands_that_cannot_be_part(data: Data) -> None:
+@in_thread_or_task
+async def test_commands_that_cannot_be_part(data: GuardedData) -> None:
     async with data.block() as tx:
         for words in (("EVAL", "return 1", 0), ("BLPOP", "x", 1), ("flushall",), ("MULTI",), ("",)):
             with pytest.raises(ValueError, match="cannot be part of a transaction: it is not a data command"):
@@ -90,8 +90,8 @@ async def test_commands_that_cannot_be_part(data: Data) -> None:
     assert data.ask("GET", "key") == b"1"
 
 
-@in_both
-async def test_wrong_arguments(data: Data) -> None:
+@in_thread_or_task
+async def test_wrong_arguments(data: GuardedData) -> None:
     lock = data.lock()
     wrong: list[tuple[Any, type[Exception], str]] = [
         ((1,), TypeError, "a key must be str or bytes, not int"),
@@ -145,8 +145,8 @@ def too_many_commands(tx: Any) -> None:
 
 
 @pytest.mark.slow
-@in_both
-async def test_the_limits(data: Data) -> None:
+@in_thread_or_task
+async def test_the_limits(data: GuardedData) -> None:
     """As much as is permitted is written and read; nothing of more."""
     keys = [f"{i:0>150}" for i in range(1000)]
     lock = data.lock()
@@ -187,8 +187,8 @@ async def test_the_limits(data: Data) -> None:
     assert tx.results[-1] == 3_500
 
 
-@in_both
-async def test_replies_that_are_too_long(data: Data) -> None:
+@in_thread_or_task
+async def test_replies_that_are_too_long(data: GuardedData) -> None:
     """The commands are done, and the error says so at once."""
     data.ask("SETRANGE", "huge", 2_000_000, "x")
     lock, before = data.lock(), time.monotonic()
@@ -208,8 +208,8 @@ async def test_replies_that_are_too_long(data: Data) -> None:
 # ---- the server refuses ----
 
 
-@in_both
-async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
+@in_thread_or_task
+async def test_a_fence_that_the_server_cannot_count(data: GuardedData) -> None:
     if data.lock_type != "Lock":
         pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
@@ -221,8 +221,8 @@ async def test_a_fence_that_the_server_cannot_count(data: Data) -> None:
         eventually(data.is_free, what="the undo, which the caller does not wait for, has arrived")
 
 
-@in_both
-async def test_no_memory(data: Data) -> None:
+@in_thread_or_task
+async def test_no_memory(data: GuardedData) -> None:
     data.ask("SET", "key", "before")
     data.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
     lock = data.lock()
@@ -261,8 +261,8 @@ RIGHTS: dict[str, tuple[list[str], str]] = {
 def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: LocalNode, rights: str) -> None:
     rules, text = RIGHTS[rights]
 
-    @in_both
-    async def use(data: Data) -> None:
+    @in_thread_or_task
+    async def use(data: GuardedData) -> None:
         lock = data.lock("guard", blocking_timeout=5)
         with pytest.raises(LockError, match=text) as caught:
             async with data.block(*(["key"] if "see" in rights else []), lock=lock) as tx:
@@ -282,15 +282,15 @@ def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: Loca
     raw(valkey, "ACL", "SETUSER", "weak", "reset", "on", ">secret", *rules)
     try:
         url = valkey.url.replace("redis://", "redis://weak:secret@")
-        use(data=Data(api, engine_kind, valkey, lock_type, url))
+        use(data=GuardedData(api, engine_kind, valkey, lock_type, url))
     finally:
         raw(valkey, "ACL", "DELUSER", "weak")
 
 
-@in_both
-async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: Data) -> None:
+@in_thread_or_task
+async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: GuardedData) -> None:
     data.ask("HSET", "sold", "chairs", 1)
-    with user(data, "~*", "&*", "+@all", "-hget", "-dump"):
+    with as_acl_user(data, "~*", "&*", "+@all", "-hget", "-dump"):
         with pytest.raises(SetupError, match="HINCRBY beside other writes needs HGET and HSET"):
             async with data.block() as tx:
                 tx["key"] = 1
@@ -303,7 +303,7 @@ async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: D
 
 @pytest.mark.parametrize("end_ms", [2**63 - 1, 2**63 - 500, 10**17 + 10**13, 253_402_300_799_000])
 def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node: LocalNode, end_ms) -> None:
-    data = Data("threads", engine_kind, node)
+    data = GuardedData("threads", engine_kind, node)
     data.ask("MSET", "log", "first", "name", "no number")
     data.ask("PEXPIREAT", "log", end_ms)
     with pytest.raises(TransactionError, match="not an integer"), data.lock().transaction() as tx:
@@ -313,8 +313,8 @@ def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node
     assert abs(data.ask("PEXPIRETIME", "log") - end_ms) < 10_000
 
 
-@in_both
-async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: Data) -> None:
+@in_thread_or_task
+async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: GuardedData) -> None:
     data.ask("MSET", "key", 1, "name", "no number")
     data.ask("CONFIG", "RESETSTAT")
     for command in (("SPUBLISH", "channel", 1), ("copy", "key", "copy", "db", 1)):
@@ -325,7 +325,7 @@ async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: Data
                     tx.run(*command)
                     later(tx)
     assert "db1" not in data.ask("INFO", "keyspace")
-    assert calls(data.server, "SPUBLISH") == 0
+    assert command_calls(data.server, "SPUBLISH") == 0
     async with data.block() as tx:
         tx.run("COPY", "key", "copy", "DB", 1)
         tx.run("SPUBLISH", "channel", 1)
@@ -333,11 +333,11 @@ async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: Data
         tx.run("INCR", "key")
         tx.run("RPUSH", "log", "copied")
     assert tx.results == [1, 0, 0, 2, 1]
-    assert calls(data.server, "SPUBLISH") == 2
+    assert command_calls(data.server, "SPUBLISH") == 2
 
 
-@in_both
-async def test_wide_bit_fields_are_exact(data: Data) -> None:
+@in_thread_or_task
+async def test_wide_bit_fields_are_exact(data: GuardedData) -> None:
     operations = [
         *("SET", "i64", 0, -(2**63) + 1, "GET", "i64", 0, "INCRBY", "i64", 0, 2**60 + 2, "GET", "u8", 0),
         *("OVERFLOW", "FAIL", "SET", "u63", "#2", 2**63 - 1, "INCRBY", "u63", "#2", 1),
@@ -350,8 +350,8 @@ async def test_wide_bit_fields_are_exact(data: Data) -> None:
     assert tx.results == list(expected)
 
 
-@in_both
-async def test_another_number_that_is_rounded_is_not_passed_on(data: Data) -> None:
+@in_thread_or_task
+async def test_another_number_that_is_rounded_is_not_passed_on(data: GuardedData) -> None:
     data.ask("SET", "key", 1, "PXAT", 2**63 - 1)
     with pytest.raises(ReleaseUnconfirmed, match=r"was written, but .* PEXPIRETIME is above 2\^53"):
         async with data.block() as tx:

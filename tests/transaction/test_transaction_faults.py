@@ -12,8 +12,15 @@ from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.transactions import NAME, Data, Queued, commit_by_hand, free, in_both
+from tests.support.timing_checks import timing_check
+from tests.support.transactions import (
+    NAME,
+    GuardedData,
+    TransactionQueue,
+    in_thread_or_task,
+    run_commit_script,
+    wait_until_lock_free,
+)
 
 SOON = 0.15 * SLACK
 """Time limit per node in seconds, for tests that wait until it has passed."""
@@ -22,8 +29,8 @@ SOON = 0.15 * SLACK
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
-@in_both
-async def test_a_lost_reply_to_the_commit(data: Data, proxy: FaultProxy, then: Any) -> None:
+@in_thread_or_task
+async def test_a_lost_reply_to_the_commit(data: GuardedData, proxy: FaultProxy, then: Any) -> None:
     """The server has written. The commit is sent again, and is not executed again."""
     lock = data.lock(node_timeout=SOON)
     async with data.block("key", lock=lock) as tx:  # loads the script
@@ -44,23 +51,25 @@ async def test_a_lost_reply_to_the_commit(data: Data, proxy: FaultProxy, then: A
             proxy.drop_reply(None, then)
         assert data.ask("MGET", "key", "other") == [b"%d" % number] * 2
         assert data.is_free()
-    with check_of_time():
+    with timing_check():
         assert proxy.replies_lost == 4
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@in_both
-async def test_a_commit_that_does_not_arrive(data: Data, proxy: FaultProxy) -> None:
+@in_thread_or_task
+async def test_a_commit_that_does_not_arrive(data: GuardedData, proxy: FaultProxy) -> None:
     lock = data.lock(node_timeout=SOON)
     for _ in range(2):
         async with data.block("key", lock=lock) as tx:
             tx["key"] = "before"
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "after"
-        proxy.swallow("up")
+        proxy.blackhole("up")
         before = proxy.connections
-        healing = InBackground(lambda: eventually(lambda: proxy.connections > before) and proxy.heal())
+        healing = InBackground(
+            lambda: eventually(lambda: proxy.connections > before) and proxy.clear_faults()
+        )
     healing.result()
     assert data.ask("GET", "key") == b"after"
     assert data.is_free()
@@ -68,8 +77,8 @@ async def test_a_commit_that_does_not_arrive(data: Data, proxy: FaultProxy) -> N
 
 @pytest.mark.timing
 @pytest.mark.slow
-@in_both
-async def test_a_lost_reply_to_the_acquire(data: Data, proxy: FaultProxy) -> None:
+@in_thread_or_task
+async def test_a_lost_reply_to_the_acquire(data: GuardedData, proxy: FaultProxy) -> None:
     lock = data.lock(node_timeout=SOON)
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "x"
@@ -78,12 +87,12 @@ async def test_a_lost_reply_to_the_acquire(data: Data, proxy: FaultProxy) -> Non
         async with data.block("key", lock=lock) as tx:
             tx["key"] = then
         assert data.ask("GET", "key") == then.encode()
-        free(data.server)
+        wait_until_lock_free(data.server)
 
 
 @pytest.mark.timing
-@in_both
-async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
+@in_thread_or_task
+async def test_a_server_that_is_down(data: GuardedData, proxy: FaultProxy) -> None:
     lock = data.lock(node_timeout=SOON, blocking_timeout=SOON)
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "before"
@@ -92,7 +101,7 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
     with pytest.raises(NodesUnavailable):
         async with data.block("key", lock=lock):
             raise AssertionError("the block does not begin")
-    proxy.heal()
+    proxy.clear_faults()
     lock = data.lock(node_timeout=SOON, blocking_timeout=5)
     async with data.block("key", lock=lock) as tx:
         assert tx["key"] == b"before"
@@ -101,12 +110,12 @@ async def test_a_server_that_is_down(data: Data, proxy: FaultProxy) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 def test_a_server_that_does_not_come_back(
-    data: Data, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+    data: GuardedData, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_TIMEOUT_NS", int(2 * SOON * 1e9))
 
-    @in_both
-    async def use(data: Data) -> None:
+    @in_thread_or_task
+    async def use(data: GuardedData) -> None:
         lock = data.lock(node_timeout=SOON)
         for commands in (False, True):
             with pytest.raises(ReleaseUnconfirmed, match="was written is not known"):
@@ -116,16 +125,16 @@ def test_a_server_that_does_not_come_back(
                         tx.run("INCR", "number")
                     proxy.refuse()
                     proxy.reset_connections()
-            proxy.heal()
-            free(data.server)
+            proxy.clear_faults()
+            wait_until_lock_free(data.server)
             async with data.block("key", lock=lock) as tx:
                 assert tx["key"] in (None, b"after")
 
     use(data=data)
 
 
-@in_both
-async def test_a_server_that_was_restarted(data: Data) -> None:
+@in_thread_or_task
+async def test_a_server_that_was_restarted(data: GuardedData) -> None:
     lock = data.lock()
     with pytest.raises(LockLost, match="nothing was written"):
         async with data.block("key", lock=lock) as tx:
@@ -141,9 +150,9 @@ async def test_a_server_that_was_restarted(data: Data) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
-def test_lost_replies_while_others_wait(data: Data, proxy: FaultProxy, then: Any) -> None:
+def test_lost_replies_while_others_wait(data: GuardedData, proxy: FaultProxy, then: Any) -> None:
     data.limit = SOON
-    queue = Queued(data)
+    queue = TransactionQueue(data)
 
     def add(tx: Any) -> None:
         tx["number"] = int(tx["number"] or 0) + 1
@@ -158,7 +167,7 @@ def test_lost_replies_while_others_wait(data: Data, proxy: FaultProxy, then: Any
     for other in others:
         other.result(30)
     assert data.ask("GET", "number") == b"8"
-    free(data.server)
+    wait_until_lock_free(data.server)
     queue.close()
 
 
@@ -166,7 +175,7 @@ def test_a_late_duplicate_changes_nothing(valkey: LocalNode) -> None:
     def commit(number, value):
         changes = Changes()
         changes.assign(b"key", value)
-        return commit_by_hand(valkey, changes, number, {(b"GET", b"key"): b"read"})
+        return run_commit_script(valkey, changes, number, {(b"GET", b"key"): b"read"})
 
     raw(valkey, "SET", NAME, "token", "PX", 50_000)
     assert commit(1, b"refused") == b"CHANGED 3"

@@ -21,7 +21,7 @@ from redbolt.monitoring import Event, observe
 from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
-from tests.support.transactions import Data, free
+from tests.support.transactions import GuardedData, wait_until_lock_free
 
 MOST = int(os.environ.get("REDBOLT_INTERRUPTS", "60"))
 LAST = 5
@@ -50,9 +50,9 @@ def options(request: pytest.FixtureRequest, valkey: LocalNode) -> Iterator[dict[
 
 
 @pytest.fixture
-def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> Data:
+def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> GuardedData:
     """An empty server, for threads and each kind of lock."""
-    return Data("threads", engine_kind, valkey, lock_type)
+    return GuardedData("threads", engine_kind, valkey, lock_type)
 
 
 def places(call: Callable[[], object], most: int = 40) -> list[Instruction]:
@@ -75,7 +75,7 @@ def some_of(places: list[Instruction]) -> list[Instruction]:
     return random.sample(others, min(MOST, len(others))) + places[-LAST:]
 
 
-def whole(data: Data, key: str) -> bool:
+def whole(data: GuardedData, key: str) -> bool:
     """Whether both keys were written; fails if only one was."""
     values = raw(data.server, "MGET", f"{key} a", f"{key} b")
     assert values in ([None, None], [b"1", b"1"]), values
@@ -83,7 +83,7 @@ def whole(data: Data, key: str) -> bool:
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place(threads: Data, options: dict[str, Any]) -> None:
+def test_an_interrupt_at_each_place(threads: GuardedData, options: dict[str, Any]) -> None:
     def use(name: str) -> None:
         with threads.lock(name, **options).transaction(f"{name} a") as tx:
             tx[f"{name} a"] = tx[f"{name} b"] = 1
@@ -92,7 +92,7 @@ def test_an_interrupt_at_each_place(threads: Data, options: dict[str, Any]) -> N
     for number, at in enumerate(places(lambda: use("first"))):
         name = f"name {number}"
         stopped = run_with_interrupt(at, lambda name=name: use(name))  # type: ignore[misc]
-        free(threads.server, name)
+        wait_until_lock_free(threads.server, name)
         written += whole(threads, name)
         assert stopped or whole(threads, name), at
         with threads.lock(name, **options).transaction(blocking_timeout=5):
@@ -113,7 +113,7 @@ def places_once(use: Callable[[], None]) -> list[Instruction]:
 
 
 @pytest.mark.slow
-def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> None:
+def test_an_interrupt_between_others(threads: GuardedData, options: dict[str, Any]) -> None:
     """One transaction is ahead of the interrupted one, and two are behind it."""
 
     def together(name: str, call: Callable[[Callable[[], None]], object]) -> list[InBackground[None]]:
@@ -174,7 +174,7 @@ def test_an_interrupt_between_others(threads: Data, options: dict[str, Any]) -> 
                 raise AssertionError(f"another transaction hangs after an interrupt at {at}") from None
         count = int(raw(threads.server, "GET", data_of(name)))
         assert count == 4 or (stopped and count == 3), (at, count)
-        free(threads.server, name)
+        wait_until_lock_free(threads.server, name)
         with threads.lock(name, **options).transaction(blocking_timeout=5):
             pass
         stops += stopped
@@ -209,7 +209,7 @@ def test_an_interrupt_in_an_update_that_follows(threads, ahead):
         stopped = call(lambda: threads.lock(name).update(add, "n"))
         over.set()
         others.result()
-        free(threads.server, name)
+        wait_until_lock_free(threads.server, name)
         assert not waiters
         assert threads.ask("GET", "n") in ((b"1", b"2") if stopped else (b"2",))
         return stopped

@@ -13,10 +13,16 @@ import pytest
 from redbolt import LockLost, LockTimeout
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, raw
-from tests.support.leases import DUE, life
+from tests.support.leases import RENEWAL_DUE, key_ttl
 from tests.support.programs import finish, program
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Data, Queued, free, in_both
+from tests.support.transactions import (
+    NAME,
+    GuardedData,
+    TransactionQueue,
+    in_thread_or_task,
+    wait_until_lock_free,
+)
 
 # ---- waiting ----
 
@@ -24,12 +30,12 @@ from tests.support.transactions import NAME, Data, Queued, free, in_both
 @pytest.mark.parametrize(
     "options", [{"blocking": False}, {"blocking_timeout": 0}, {"blocking_timeout": 0.02}]
 )
-def test_no_time_to_wait(data: Data, options: dict[str, Any]) -> None:
+def test_no_time_to_wait(data: GuardedData, options: dict[str, Any]) -> None:
     """For arguments of the transaction and of the lock, behind a transaction and behind another client."""
-    queue = Queued(data)
+    queue = TransactionQueue(data)
 
-    @in_both
-    async def refused(data: Data) -> None:
+    @in_thread_or_task
+    async def refused(data: GuardedData) -> None:
         for lock, arguments in ((data.lock(), options), (data.lock(**options), {})):
             with pytest.raises(LockTimeout):
                 async with data.block("key", lock=lock, **arguments):
@@ -44,8 +50,8 @@ def test_no_time_to_wait(data: Data, options: dict[str, Any]) -> None:
     refused(data=data)
     data.ask("DEL", NAME)
 
-    @in_both
-    async def granted(data: Data) -> None:
+    @in_thread_or_task
+    async def granted(data: GuardedData) -> None:
         async with data.block("key", **options) as tx:
             assert tx["key"] == b"1"
 
@@ -53,17 +59,17 @@ def test_no_time_to_wait(data: Data, options: dict[str, Any]) -> None:
     queue.close()
 
 
-def test_it_waits_for_another_process(data: Data) -> None:
+def test_it_waits_for_another_process(data: GuardedData) -> None:
     """The first one that waits gets a message from the server, and the others follow it."""
     data.ask(*(["SET", NAME, "other"] if data.lock_type == "Lock" else ["HSET", NAME, "other:1", 1]))
     data.ask("PEXPIRE", NAME, 60_000)
-    queue = Queued(data)
+    queue = TransactionQueue(data)
 
     def add(tx: Any) -> None:
         tx["number"] = int(tx["number"] or 0) + 1
 
     add.keys = ("number",)  # type: ignore[attr-defined]
-    lock = Data("threads", data.engine_kind, data.server, data.lock_type).lock()
+    lock = GuardedData("threads", data.engine_kind, data.server, data.lock_type).lock()
     adding = [InBackground(lambda: _add(lock))]
     eventually(lambda: lock._wait_queue.waiters, what="it waits")
     adding += [queue.add(add) for _ in range(3)]
@@ -83,8 +89,8 @@ def _add(lock: Any) -> None:
 # ---- leases that end ----
 
 
-@in_both
-async def test_a_lost_lock_writes_nothing(data: Data) -> None:
+@in_thread_or_task
+async def test_a_lost_lock_writes_nothing(data: GuardedData) -> None:
     lock = data.lock()
     for commands in (False, True):
         for other in (None, "other"):
@@ -101,9 +107,9 @@ async def test_a_lost_lock_writes_nothing(data: Data) -> None:
             data.ask("DEL", NAME)
 
 
-def test_others_go_on_when_a_lease_has_ended(data: Data, clock: Callable[[float], None]) -> None:
+def test_others_go_on_when_a_lease_has_ended(data: GuardedData, clock: Callable[[float], None]) -> None:
     """The block that overran its lease writes nothing, although it is still the first in its process."""
-    queue = Queued(data)
+    queue = TransactionQueue(data)
 
     def add(tx: Any) -> None:
         tx["number"] = int(tx["number"] or 0) + 1
@@ -123,11 +129,11 @@ def test_others_go_on_when_a_lease_has_ended(data: Data, clock: Callable[[float]
     queue.close()
 
 
-def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
+def test_a_renewed_lease(data: GuardedData, clock: Callable[[float], None]) -> None:
     """It is renewed inside the block, also after it was passed on, and its loss is reported."""
     lost: list[str] = []
     options: dict[str, Any] = {"timeout": None, "on_lost": lambda lease, reason: lost.append(reason)}
-    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
+    threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
     locks = [threads.lock(**options) for _ in range(2)]
     inside, go = threading.Event(), threading.Event()
 
@@ -141,15 +147,15 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
         following = InBackground(follow)
         line = locks[0]._wait_queue
         eventually(lambda: line.waiters, what="it stands in line")
-        length = life(data.server, NAME.encode())
+        length = key_ttl(data.server, NAME.encode())
         data.ask("PEXPIRE", NAME, 5000)
-        clock(DUE)
-        eventually(lambda: life(data.server, NAME.encode()) > length - 2, what="it was renewed")
+        clock(RENEWAL_DUE)
+        eventually(lambda: key_ttl(data.server, NAME.encode()) > length - 2, what="it was renewed")
         tx["key"] = "first"
     inside.wait()
     assert data.ask("GET", "key") == b"first"
     data.ask("DEL", NAME)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: lost, what="the loss was reported")
     go.set()
     with pytest.raises(LockLost):
@@ -158,10 +164,11 @@ def test_a_renewed_lease(data: Data, clock: Callable[[float], None]) -> None:
     assert data.ask("GET", "key") == b"first"
 
 
-def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], None]) -> None:
+def test_nobody_follows_under_a_lost_lease(data: GuardedData, clock: Callable[[float], None]) -> None:
     """The third block begins when the loss of the second one is known, and acquires the lock anew."""
-    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
-    locks = [threads.lock(timeout=None, node_timeout=2 * DUE) for _ in range(3)]  # outlasts the clock's jumps
+    threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
+    # Outlasts the clock's jumps.
+    locks = [threads.lock(timeout=None, node_timeout=2 * RENEWAL_DUE) for _ in range(3)]
     inside, go = threading.Event(), threading.Event()
 
     leases = []
@@ -186,7 +193,7 @@ def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], 
         tx["key"] = "first"
     assert inside.wait(20)
     data.ask("DEL", NAME)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: not leases[0].held, what="the loss was noticed")
     clock(1)  # has the waiting one look
     following[1].result()
@@ -197,8 +204,10 @@ def test_nobody_follows_under_a_lost_lease(data: Data, clock: Callable[[float], 
     assert data.is_free()
 
 
-def test_max_hold(data: Data, clock: Callable[[float], None]) -> None:
-    lock = Data("threads", data.engine_kind, data.server, data.lock_type).lock(timeout=None, max_hold=30)
+def test_max_hold(data: GuardedData, clock: Callable[[float], None]) -> None:
+    lock = GuardedData("threads", data.engine_kind, data.server, data.lock_type).lock(
+        timeout=None, max_hold=30
+    )
     with pytest.raises(LockLost), lock.transaction("key") as tx:
         tx["key"] = 1
         clock(31)
@@ -219,7 +228,7 @@ def test_a_fork_inside_a_block(engine_kind: str, valkey: LocalNode, local_queue:
         told, unwritten, key, other = json.loads(finish(process))
     assert told == ["the transaction on lock 'lock' belongs to the parent of this process", "taken"]
     assert (unwritten, key, other) == (True, "parent", "child")
-    free(valkey, "lock")
+    wait_until_lock_free(valkey, "lock")
 
 
 @pytest.mark.slow
@@ -236,4 +245,4 @@ def test_two_processes(engine_kind: str, valkey: LocalNode) -> None:
         for process in processes:
             finish(process)
     assert raw(valkey, "GET", "number") == b"%d" % (6 * times)
-    free(valkey, "lock")
+    wait_until_lock_free(valkey, "lock")

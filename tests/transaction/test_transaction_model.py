@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from redbolt import Field, Lock, Member, TransactionError
-from tests.support.transactions import LIMIT, NAME
+from tests.support.transactions import NAME, NODE_TIMEOUT
 
 KEYS = ("a", "b", "c")
 WORDS = {
@@ -74,7 +74,7 @@ class Model:
 
     def __init__(self, server, engine_kind):
         self.real, self.direct = Database(server, 0), Database(server, 1)
-        self.lock = Lock(server.url, NAME, engine=engine_kind, node_timeout=LIMIT)
+        self.lock = Lock(server.url, NAME, engine=engine_kind, node_timeout=NODE_TIMEOUT)
 
     def compare(self, setup, commands, items, form="update"):
         """Returns whether the transaction was written."""

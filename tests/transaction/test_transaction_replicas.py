@@ -13,7 +13,13 @@ from redbolt import ReleaseUnconfirmed
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
-from tests.support.transactions import Data, Queued, SoldOut, in_both, outcomes
+from tests.support.transactions import (
+    GuardedData,
+    SoldOut,
+    TransactionQueue,
+    batch_outcomes,
+    in_thread_or_task,
+)
 
 
 @pytest.fixture(scope="module")
@@ -36,10 +42,10 @@ def replica(servers: LocalNodes) -> Iterator[LocalNode]:
 
 
 @pytest.fixture
-def data(api: str, engine_kind: str, lock_type: str, servers: LocalNodes) -> Data:
+def data(api: str, engine_kind: str, lock_type: str, servers: LocalNodes) -> GuardedData:
     """An empty primary, for each kind of caller, engine and lock in turn."""
     raw(servers[0], "FLUSHALL")
-    return Data(api, engine_kind, servers[0], lock_type)
+    return GuardedData(api, engine_kind, servers[0], lock_type)
 
 
 def write(tx: Any, number: int) -> None:
@@ -50,8 +56,8 @@ def write(tx: Any, number: int) -> None:
         tx["key"] = 1
 
 
-@in_both
-async def test_the_data_is_confirmed(data: Data, replica: LocalNode) -> None:
+@in_thread_or_task
+async def test_the_data_is_confirmed(data: GuardedData, replica: LocalNode) -> None:
     async with data.block("key", lock=data.lock(replicas=1)) as tx:
         tx["key"] = 1
     assert raw(replica, "GET", "key") == b"1"
@@ -62,8 +68,8 @@ async def test_the_data_is_confirmed(data: Data, replica: LocalNode) -> None:
 
 
 @pytest.mark.slow
-@in_both
-async def test_replicas_that_write_to_disk(data: Data, servers: LocalNodes) -> None:
+@in_thread_or_task
+async def test_replicas_that_write_to_disk(data: GuardedData, servers: LocalNodes) -> None:
     for node in servers:
         raw(node, "CONFIG", "SET", "appendonly", "yes")
         raw(node, "CONFIG", "SET", "appendfsync", "always")
@@ -78,8 +84,8 @@ async def test_replicas_that_write_to_disk(data: Data, servers: LocalNodes) -> N
             raw(node, "CONFIG", "SET", "appendonly", "no")
 
 
-@in_both
-async def test_a_replica_that_does_not_confirm(data: Data, replica: LocalNode) -> None:
+@in_thread_or_task
+async def test_a_replica_that_does_not_confirm(data: GuardedData, replica: LocalNode) -> None:
     """The data is written, and the error says so. The lock is free."""
     lock = data.lock(replicas=1)
     for number in range(2):
@@ -93,7 +99,7 @@ async def test_a_replica_that_does_not_confirm(data: Data, replica: LocalNode) -
         eventually(lambda: data.ask("WAIT", 1, 100) == 1, 10)
 
 
-def test_a_function_that_has_raised_is_not_said_to_be_written(data: Data, replica: LocalNode) -> None:
+def test_a_function_that_has_raised_is_not_said_to_be_written(data: GuardedData, replica: LocalNode) -> None:
     def sold_out(tx: Any) -> None:
         replica.pause()
         raise SoldOut
@@ -102,13 +108,13 @@ def test_a_function_that_has_raised_is_not_said_to_be_written(data: Data, replic
         tx["stock"] = 1
 
     sold_out.lock = restock.lock = {"replicas": 1}
-    with closing(Queued(data)) as queue:
-        assert outcomes(queue, sold_out, restock) == [SoldOut, ReleaseUnconfirmed]
+    with closing(TransactionQueue(data)) as queue:
+        assert batch_outcomes(queue, sold_out, restock) == [SoldOut, ReleaseUnconfirmed]
     assert data.ask("GET", "stock") == b"1"
 
 
-@in_both
-async def test_a_lost_reply_does_not_stand_for_a_confirmation(data: Data, replica: LocalNode) -> None:
+@in_thread_or_task
+async def test_a_lost_reply_does_not_stand_for_a_confirmation(data: GuardedData, replica: LocalNode) -> None:
     """The commit is sent again on another connection, which has not written the data itself."""
     with FaultProxy(data.server) as proxy:
         lock = data.lock(replicas=1, url=proxy.url)

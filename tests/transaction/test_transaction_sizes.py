@@ -14,15 +14,15 @@ from redbolt._redis.commands import EXISTS
 from redbolt._redis.packing import pack_command
 from redbolt._redis.quorum import GRANTED
 from tests.support.clients import eventually
+from tests.support.deployments import command_calls
 from tests.support.event_loops import run
-from tests.support.transactions import Data, in_both
-from tests.support.waiting import calls
+from tests.support.transactions import GuardedData, in_thread_or_task
 
 TOO_LARGE = "reads at most 200,000 bytes"
 HUGE = b"x" * 2_000_000
 
 
-def client_ids(data: Data) -> set[bytes]:
+def client_ids(data: GuardedData) -> set[bytes]:
     """The connections to the server, without the one that asks."""
     listing = data.ask("CLIENT", "LIST")
     lines = (listing.encode() if isinstance(listing, str) else listing).splitlines()
@@ -31,8 +31,10 @@ def client_ids(data: Data) -> set[bytes]:
 
 @pytest.mark.parametrize("when", ["start", "fetch"])
 @pytest.mark.parametrize("item", ["huge", ("hash", "field")], ids=["GET", "HGET"])
-@in_both
-async def test_a_huge_value_fails_its_reader_and_keeps_the_connection(data: Data, item, when: str) -> None:
+@in_thread_or_task
+async def test_a_huge_value_fails_its_reader_and_keeps_the_connection(
+    data: GuardedData, item, when: str
+) -> None:
     data.ask("SET", "huge", HUGE)
     data.ask("HSET", "hash", "field", HUGE)
     key = item if isinstance(item, str) else redbolt.Field(*item)
@@ -69,7 +71,7 @@ def test_a_commit_succeeds_although_the_next_holder_reads_a_huge_value(queue) ->
 
 
 def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_type: str, valkey) -> None:
-    data = Data("tasks", engine_kind, valkey, lock_type)
+    data = GuardedData("tasks", engine_kind, valkey, lock_type)
     data.ask("SET", "huge", HUGE)
     data.ask("SET", record_key(b"paid"), HUGE)
 
@@ -96,7 +98,7 @@ def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_
 @pytest.mark.parametrize("commits", [False, True], ids=["reads", "commits"])
 def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commits: bool) -> None:
     """The server cannot go on while the loop neither reads nor writes."""
-    data, value = Data("tasks", engine_kind, valkey), "x" * 190_000
+    data, value = GuardedData("tasks", engine_kind, valkey), "x" * 190_000
     data.limit = 20
     data.ask("SET", "data", value)
     reads = (
@@ -109,18 +111,18 @@ def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commit
         all_votes = [engine.votes(reads, 1) for _ in range(300)]
         futures = [engine.request(votes, EXISTS, b"data", (), 1, 20 * 10**9) for votes in all_votes]
         await asyncio.sleep(0)
-        eventually(lambda: calls(valkey, "exists") > before + 3)
+        eventually(lambda: command_calls(valkey, "exists") > before + 3)
         data.ask("PING")  # by now the server has written its first replies
         clock(30)
         await asyncio.gather(*futures)
         await redbolt.asyncio.close()
         return {votes.verdict for votes in all_votes}
 
-    before = calls(valkey, "exists")
+    before = command_calls(valkey, "exists")
     assert run(main) == {GRANTED}
 
 
-def test_a_burst_of_large_commits(data: Data) -> None:
+def test_a_burst_of_large_commits(data: GuardedData) -> None:
     """The server does not know the script yet, so the first commits are sent twice."""
     data.limit, numbers, value = 30, range(60), "x" * 190_000
 

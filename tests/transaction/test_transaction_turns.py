@@ -14,19 +14,19 @@ import redbolt.asyncio
 from redbolt import LockError, LockTimeout, TransactionError
 from redbolt.local import LocalNode
 from tests.support.clients import raw
+from tests.support.deployments import command_calls
 from tests.support.event_loops import run
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Data, Queued
-from tests.support.waiting import calls
+from tests.support.transactions import NAME, GuardedData, TransactionQueue
 
 TIMES = 40
 
 
 def count_in_threads(
-    data: Data, threads: int, times: int = TIMES, **options: Any
+    data: GuardedData, threads: int, times: int = TIMES, **options: Any
 ) -> list[InBackground[None]]:
     """Start threads that add 1 to a number."""
-    data = Data("threads", data.engine_kind, data.server, data.lock_type)
+    data = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
 
     def work() -> None:
         lock = data.lock(**options)
@@ -37,9 +37,9 @@ def count_in_threads(
     return [InBackground(work) for _ in range(threads)]
 
 
-async def count_in_tasks(data: Data, tasks: int, times: int = TIMES, **options: Any) -> None:
+async def count_in_tasks(data: GuardedData, tasks: int, times: int = TIMES, **options: Any) -> None:
     """Run tasks that add 1 to a number."""
-    data = Data("tasks", data.engine_kind, data.server, data.lock_type)
+    data = GuardedData("tasks", data.engine_kind, data.server, data.lock_type)
 
     async def work(number: int) -> None:
         lock = data.lock(**options)
@@ -69,7 +69,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("options", OPTIONS)
-def test_every_option(data: Data, options: str) -> None:
+def test_every_option(data: GuardedData, options: str) -> None:
     """No increment is lost."""
     more = OPTIONS[options]
     times = 15
@@ -85,7 +85,7 @@ def test_every_option(data: Data, options: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
 def test_threads_and_two_event_loops(engine_kind: str, valkey: LocalNode, thread_local: bool) -> None:
-    data = Data("threads", engine_kind, valkey)
+    data = GuardedData("threads", engine_kind, valkey)
     threads = count_in_threads(data, 3, thread_local=thread_local)
     loops = [InBackground(lambda: run(lambda: count_in_tasks(data, 3))) for _ in range(2)]
     for one in [*threads, *loops]:
@@ -95,9 +95,9 @@ def test_threads_and_two_event_loops(engine_kind: str, valkey: LocalNode, thread
 
 
 @pytest.mark.slow
-def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
+def test_plain_blocks_and_transactions_take_turns(data: GuardedData) -> None:
     """Both kinds of blocks exclude each other."""
-    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
+    threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
 
     def plain() -> None:
         lock = threads.lock()
@@ -117,7 +117,7 @@ def test_plain_blocks_and_transactions_take_turns(data: Data) -> None:
 
 
 def test_one_lock_object_for_all_threads(engine_kind: str, valkey: LocalNode) -> None:
-    data = Data("threads", engine_kind, valkey)
+    data = GuardedData("threads", engine_kind, valkey)
     for thread_local in (True, False):
         lock = data.lock(thread_local=thread_local)
 
@@ -137,10 +137,10 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
     engine_kind: str, lock_type: str, valkey: LocalNode, where: str
 ) -> None:
     """Its task waits for ever: for its turn, or for the reply to its commit."""
-    data = Data("tasks", engine_kind, valkey, lock_type)
+    data = GuardedData("tasks", engine_kind, valkey, lock_type)
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
-    threads = Data("threads", data.engine_kind, data.server, data.lock_type)
+    threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
     ending = False
 
     async def use() -> None:
@@ -181,8 +181,8 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
 def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_type, valkey) -> None:
     """Its task waits for ever for the reply. The thread that it has reserved goes back into the queue."""
     data, threads = (
-        Data("tasks", engine_kind, valkey, lock_type),
-        Data("threads", engine_kind, valkey, lock_type),
+        GuardedData("tasks", engine_kind, valkey, lock_type),
+        GuardedData("threads", engine_kind, valkey, lock_type),
     )
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
@@ -215,7 +215,7 @@ def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_typ
 
 
 @pytest.mark.usefixtures("untimed_turns")
-def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
+def test_one_request_commits_hands_off_and_reads(queue: TransactionQueue) -> None:
     server, tokens = queue.data.server, set()
 
     def block(tx):
@@ -233,10 +233,10 @@ def test_one_request_commits_hands_off_and_reads(queue: Queued) -> None:
         other.result()
     assert raw(server, "GET", "number") == b"11"
     assert len(tokens) == 10
-    assert calls(server, "DEL") == 11  # by the commits
+    assert command_calls(server, "DEL") == 11  # by the commits
     # Nobody checks again. After a second of waiting, a process asks once what kind of key it waits for.
-    assert calls(server, "GETRANGE") <= 1
-    assert calls(server, "HEXISTS") == (0 if queue.data.lock_type == "Lock" else 11)
+    assert command_calls(server, "GETRANGE") <= 1
+    assert command_calls(server, "HEXISTS") == (0 if queue.data.lock_type == "Lock" else 11)
     assert queue.data.is_free()
 
 
@@ -255,7 +255,7 @@ def add(key: str) -> Callable[[Any], None]:
     return block_of(block, key)
 
 
-def test_nobody_sees_the_data_of_a_refused_commit(queue: Queued) -> None:
+def test_nobody_sees_the_data_of_a_refused_commit(queue: TransactionQueue) -> None:
     server = queue.data.server
     raw(server, "RPUSH", "list", "x")
 
@@ -274,7 +274,7 @@ def test_nobody_sees_the_data_of_a_refused_commit(queue: Queued) -> None:
     assert queue.data.is_free()
 
 
-def test_a_block_sees_what_the_one_before_wrote_by_its_own_client(queue: Queued) -> None:
+def test_a_block_sees_what_the_one_before_wrote_by_its_own_client(queue: TransactionQueue) -> None:
     server = queue.data.server
 
     def own_client(tx: Any) -> None:
@@ -288,7 +288,7 @@ def test_a_block_sees_what_the_one_before_wrote_by_its_own_client(queue: Queued)
     assert raw(server, "GET", "number") == b"12"
 
 
-def test_an_error_in_a_block_does_not_stop_the_others(queue: Queued) -> None:
+def test_an_error_in_a_block_does_not_stop_the_others(queue: TransactionQueue) -> None:
     def fails(tx: Any) -> None:
         tx["number"] = 100
         raise ZeroDivisionError
@@ -306,7 +306,7 @@ def test_an_error_in_a_block_does_not_stop_the_others(queue: Queued) -> None:
     assert queue.data.is_free()
 
 
-def test_keys_that_the_one_before_has_not_read(queue: Queued) -> None:
+def test_keys_that_the_one_before_has_not_read(queue: TransactionQueue) -> None:
     server = queue.data.server
     raw(server, "MSET", "a", 1, "b", 2)
     with queue.first("a") as tx:
@@ -317,7 +317,7 @@ def test_keys_that_the_one_before_has_not_read(queue: Queued) -> None:
     assert raw(server, "MGET", "a", "b", "c") == [b"11", b"3", b"1"]
 
 
-def test_commands_between_others(queue: Queued) -> None:
+def test_commands_between_others(queue: TransactionQueue) -> None:
     results = []
 
     def command(tx: Any) -> None:
@@ -339,7 +339,7 @@ def test_commands_between_others(queue: Queued) -> None:
 
 def test_nested_blocks(engine_kind: str, valkey: LocalNode) -> None:
     for lock_type in ("Lock", "ReentrantLock"):
-        data = Data("threads", engine_kind, valkey, lock_type)
+        data = GuardedData("threads", engine_kind, valkey, lock_type)
         lock, same = data.lock(), data.lock()
         with lock, pytest.raises(LockError, match="this caller already holds"), lock.transaction():
             pass

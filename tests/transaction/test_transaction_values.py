@@ -8,9 +8,9 @@ import redis
 import redbolt
 from redbolt import Field, Member, TransactionConflict, TransactionError
 from redbolt._base.log import warn_once
+from tests.support.deployments import command_calls
 from tests.support.event_loops import awaited
-from tests.support.transactions import NAME, in_both
-from tests.support.waiting import calls
+from tests.support.transactions import NAME, in_thread_or_task
 
 STOCK, BUYER = Field("hash", "stock"), Member("set", 17)
 
@@ -22,7 +22,7 @@ def fill(data):
     data.ask("SADD", "set", "other")
 
 
-@in_both
+@in_thread_or_task
 async def test_fields_and_members(data):
     fill(data)
     async with data.block(STOCK, BUYER, Field("hash", "new"), Member("set", "other")) as tx:
@@ -38,7 +38,7 @@ async def test_fields_and_members(data):
     assert not tx.results
 
 
-@in_both
+@in_thread_or_task
 async def test_a_key_that_changes_without_the_lock_stops_the_commit(data):
     for key, value, change in [
         ("key", 4, ("INCRBY", "key", 10)),
@@ -62,7 +62,7 @@ async def test_a_key_that_changes_without_the_lock_stops_the_commit(data):
         assert data.is_free()
 
 
-@in_both
+@in_thread_or_task
 async def test_other_changes_do_not(data):
     fill(data)
     async with data.block("key", STOCK, "count") as tx:
@@ -74,7 +74,7 @@ async def test_other_changes_do_not(data):
     assert await awaited(tx.was_written())
 
 
-@in_both
+@in_thread_or_task
 async def test_further_keys_are_read_and_checked(data):
     fill(data)
     with pytest.raises(TransactionConflict):
@@ -85,7 +85,7 @@ async def test_further_keys_are_read_and_checked(data):
             tx["key"] = 4
 
 
-@in_both
+@in_thread_or_task
 async def test_a_string_with_a_time_to_live(data):
     async with data.block() as tx:
         tx.set("key", 1, ttl=timedelta(minutes=2))
@@ -96,7 +96,7 @@ async def test_a_string_with_a_time_to_live(data):
     assert 100 < data.ask("TTL", "key") <= 120
 
 
-@in_both
+@in_thread_or_task
 async def test_a_value_is_never_stale_after_a_command(data):
     fill(data)
     async with data.block("key", STOCK) as tx:
@@ -112,7 +112,7 @@ async def test_a_value_is_never_stale_after_a_command(data):
     assert data.ask("GET", "key") == b"20"
 
 
-@in_both
+@in_thread_or_task
 async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
     async def sale(*last):
         async with data.block() as tx:
@@ -129,7 +129,7 @@ async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
             await sale(*wrong)
     await sale("RPUSH", "list", 1)
     assert [data.ask("HGET", "hash", "stock"), data.ask("XLEN", "stream")] == [b"4", 1]
-    assert calls(data.server, "DUMP") == 0
+    assert command_calls(data.server, "DUMP") == 0
 
 
 def test_values_are_text_only_with_decode(engine_kind, valkey, caplog):
@@ -148,7 +148,7 @@ def test_values_are_text_only_with_decode(engine_kind, valkey, caplog):
     assert ["decode=True" in message for message in caplog.messages] == [True]
 
 
-@in_both
+@in_thread_or_task
 async def test_get_and_in(data):
     keys = "key", "empty", "absent", STOCK, Field("hash", "new"), BUYER, Member("set", "other")
 
@@ -172,7 +172,7 @@ async def test_get_and_in(data):
     await awaited(data.lock().update(check, *keys))
 
 
-@in_both
+@in_thread_or_task
 async def test_first_tries_got_misleading_errors(data):
     with pytest.raises(AttributeError, match=r"name all keys in update\("):
         await awaited(data.lock().update(lambda tx: tx.fetch("key")))

@@ -11,17 +11,24 @@ import redbolt.asyncio
 from redbolt import Field, LockLost, LockTimeout, Member, TransactionConflict, TransactionError
 from redbolt._transaction.update import MAX_BATCH, MAX_RUNS
 from tests.support.clients import raw
+from tests.support.deployments import command_calls
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.transactions import NAME, Queued, SoldOut, free, outcomes, sell
-from tests.support.waiting import calls
+from tests.support.transactions import (
+    NAME,
+    SoldOut,
+    TransactionQueue,
+    batch_outcomes,
+    sell,
+    wait_until_lock_free,
+)
 
 
 def test_waiting_functions_run_in_order_and_commit_once(queue):
     queue.data.ask("SET", "stock", 3)
-    assert outcomes(queue, *[sell] * 5) == [2, 1, 0, SoldOut, SoldOut]
+    assert batch_outcomes(queue, *[sell] * 5) == [2, 1, 0, SoldOut, SoldOut]
     assert queue.data.ask("GET", "stock") == b"0"
-    assert calls(queue.data.server, "DEL") == 1
+    assert command_calls(queue.data.server, "DEL") == 1
 
 
 def test_a_function_that_raises_writes_nothing_and_harms_no_other(queue):
@@ -34,7 +41,7 @@ def test_a_function_that_raises_writes_nothing_and_harms_no_other(queue):
         tx["stock"] = "x" * 300_000
 
     queue.data.ask("SET", "stock", 3)
-    found = outcomes(queue, fails, sell, fails, too_large, lambda tx: tx["unnamed"], sell)
+    found = batch_outcomes(queue, fails, sell, fails, too_large, lambda tx: tx["unnamed"], sell)
     assert found == [ZeroDivisionError, 2, ZeroDivisionError, ValueError, KeyError, 1]
     assert not queue.data.ask("EXISTS", "orders")
 
@@ -50,8 +57,8 @@ def test_no_outcome_comes_from_data_that_the_server_refuses(queue):
     unreadable.keys = ("list",)
     queue.data.ask("SET", "stock", 3)
     queue.data.ask("RPUSH", "list", 1)
-    assert outcomes(queue, sell, refused, sell) == [2, TransactionError, 1]
-    assert outcomes(queue, sell, unreadable, sell) == [0, TransactionError, SoldOut]
+    assert batch_outcomes(queue, sell, refused, sell) == [2, TransactionError, 1]
+    assert batch_outcomes(queue, sell, unreadable, sell) == [0, TransactionError, SoldOut]
 
 
 def test_a_restock_during_a_batch_counts(queue):
@@ -63,7 +70,7 @@ def test_a_restock_during_a_batch_counts(queue):
         return sell(tx)
 
     queue.data.ask("SET", "stock", 2)
-    assert outcomes(queue, sell, sell_during_a_restock, sell, sell) == [11, 10, 9, 8]
+    assert batch_outcomes(queue, sell, sell_during_a_restock, sell, sell) == [11, 10, 9, 8]
 
 
 def test_it_gives_up_on_a_key_that_always_changes(queue):
@@ -71,7 +78,7 @@ def test_it_gives_up_on_a_key_that_always_changes(queue):
         queue.data.ask("INCR", "stock")
         tx["stock"] = int(tx["stock"] or 0) - 1000
 
-    assert outcomes(queue, disturbed, sell) == [TransactionConflict, MAX_RUNS - 1]
+    assert batch_outcomes(queue, disturbed, sell) == [TransactionConflict, MAX_RUNS - 1]
 
 
 def test_one_for_each_customer(queue):
@@ -91,13 +98,13 @@ def test_one_for_each_customer(queue):
         return buy
 
     queue.data.ask("HSET", "article", "stock", 5)
-    assert outcomes(queue, *map(buyer, "abac")) == [b"4", b"3", LookupError, b"2"]
+    assert batch_outcomes(queue, *map(buyer, "abac")) == [b"4", b"3", LookupError, b"2"]
     assert {name: tx.results for name, tx in runs.items()} == {"a": [4, 1], "b": [3, 2], "c": [2, 3]}
 
 
 def test_a_value_that_only_the_server_knows_ends_the_batch(queue):
     queue.data.ask("SET", "stock", 1)
-    assert outcomes(queue, lambda tx: tx.run("APPEND", "stock", 0), sell, sell) == [None, 9, 8]
+    assert batch_outcomes(queue, lambda tx: tx.run("APPEND", "stock", 0), sell, sell) == [None, 9, 8]
 
 
 def test_only_the_holder_loses_a_lost_lock(queue):
@@ -106,28 +113,28 @@ def test_only_the_holder_loses_a_lost_lock(queue):
         return sell(tx)
 
     queue.data.ask("SET", "stock", 2)
-    assert outcomes(queue, loses, sell, sell) == [LockLost, 1, 0]
+    assert batch_outcomes(queue, loses, sell, sell) == [LockLost, 1, 0]
 
 
 def test_a_function_whose_time_is_over_never_runs(queue):
     queue.data.ask("SET", "stock", 2)
     with queue.first(), pytest.raises(LockTimeout):
         queue.update(sell, "stock", blocking_timeout=0.01, waits=False).result()
-    assert outcomes(queue, sell) == [1]
+    assert batch_outcomes(queue, sell) == [1]
 
 
 def test_a_lost_reply_writes_the_batch_once(data):
     with FaultProxy(data.server) as proxy:
         data.url = proxy.url
-        queue = Queued(data)
+        queue = TransactionQueue(data)
         data.ask("SET", "stock", 4)
-        assert outcomes(queue, sell) == [3]  # loads the script
+        assert batch_outcomes(queue, sell) == [3]  # loads the script
 
         def last(tx):
             proxy.drop_reply("EVALSHA", "reset")
             return sell(tx)
 
-        assert outcomes(queue, sell, last) == [2, 1]
+        assert batch_outcomes(queue, sell, last) == [2, 1]
         assert (proxy.replies_lost, data.ask("GET", "stock")) == (1, b"1")
         queue.close()
 
@@ -142,8 +149,8 @@ def test_only_plain_functions(data):
     for function in (waits, generates, functools.partial(waits), "stock"):
         with pytest.raises(TypeError, match=r"update\(\) takes a"):
             data.lock().update(function, "stock")
-    queue = Queued(data)
-    assert outcomes(queue, lambda tx: waits(tx)) == [TypeError]
+    queue = TransactionQueue(data)
+    assert batch_outcomes(queue, lambda tx: waits(tx)) == [TypeError]
     queue.close()
 
 
@@ -163,7 +170,7 @@ def test_batches_are_bounded_and_each_function_has_its_callers_context(engine_ki
     found = asyncio.run(main())
     assert sorted(left for left, _ in found) == list(range(count))
     assert [number for _, number in found] == list(range(count))
-    assert 3 <= calls(valkey, "DEL") <= 4
+    assert 3 <= command_calls(valkey, "DEL") <= 4
 
 
 def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(engine_kind, valkey):
@@ -173,7 +180,7 @@ def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(engine_kind, val
     raw(valkey, "SET", "stock", 400)
     sold = [left for one in [InBackground(work) for _ in range(16)] for left in one.result(30)]
     assert sorted(sold) == list(range(400))
-    free(valkey)
+    wait_until_lock_free(valkey)
 
 
 @pytest.mark.parametrize("form", ["update", "with"])
@@ -213,4 +220,4 @@ def test_cancelled_callers_find_out_what_was_written(engine_kind, valkey, form):
         return written
 
     assert sorted(asyncio.run(main())) == sorted(raw(valkey, "LRANGE", "orders", 0, -1))
-    free(valkey)
+    wait_until_lock_free(valkey)

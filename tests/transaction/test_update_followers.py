@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from redbolt import Field, LockError, LockTimeout
-from tests.support.transactions import in_both
+from tests.support.transactions import in_thread_or_task
 
 
 def count(tx):
@@ -58,7 +58,7 @@ def test_a_fetched_key_is_not_named_for_the_next_block(queue):
 
 @pytest.mark.parametrize("api", ["tasks"])
 @pytest.mark.usefixtures("untimed_turns")
-@in_both
+@in_thread_or_task
 async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
     order = []
 

@@ -13,11 +13,11 @@ import redbolt
 import redbolt.asyncio.sqlalchemy
 from redbolt._until_commit import pools
 from redbolt._until_commit.connection_reservation import Reservation
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.until_commit.sessions import Order
 
-pytestmark = [each_way, pytest.mark.usefixtures("forced_engine")]
+pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 
 
 class Buyer:

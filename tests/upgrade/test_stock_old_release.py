@@ -15,11 +15,11 @@ import redbolt
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit, RateLimited
 from tests.stock.inspection import AT_ONCE, HOLDS, expire, logged, refusal
 from tests.support import old_release
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.old_process import OldProcess
 
-pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_way]  # needs git
+pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination, each_api]  # needs git
 
 
 @pytest.fixture(scope="module", params=old_release.since("0.1.0-4"))

@@ -7,8 +7,8 @@ import pytest
 import redbolt
 from tests.support import old_release
 from tests.support.clients import eventually
-from tests.support.doors import Front
 from tests.support.old_process import OldProcess
+from tests.support.queue_front import QueueFront
 from tests.support.requests import InBackground
 
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.every_combination]  # needs git
@@ -32,7 +32,7 @@ pickle.dump((QUEUE_LEAVE.variants[-1][1], (key, *keys_of_queue(key), *keys_of_do
 """
 
 
-class OldReleaseHolders(Front):
+class OldReleaseHolders(QueueFront):
     """Holders that release with the script and the key names of an earlier release."""
 
     def __init__(self, url, name, release):
@@ -50,7 +50,7 @@ def release(request):
 
 
 def acquire_behind_holders(front, lock, *, pipelined, turns_left=10):
-    front.line_up(turns_left, zeros="0" if pipelined else "")
+    front.fill_queue(turns_left, zeros="0" if pipelined else "")
     waiter = InBackground(lock.acquire)
     is_marked = front.await_waiter()
     front.release("holder")
@@ -86,7 +86,7 @@ def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
 
 
 def test_new_holder_wakes_old_waiter(release, valkey):
-    with OldProcess(release) as old, Front(valkey.url, NAME) as front:
+    with OldProcess(release) as old, QueueFront(valkey.url, NAME) as front:
         for path, value in LONG_TIMEOUTS.items():
             old.create("unittest.mock.patch", path, value).start()
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.waiters import line  # noqa: F401
-from tests.support.waiting import LOCK_TYPES, Deployment
+from tests.support.deployments import LOCK_TYPES, Deployment
+from tests.support.waiters import waiters  # noqa: F401
 
 
 @pytest.fixture(params=LOCK_TYPES)

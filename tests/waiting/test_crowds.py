@@ -13,8 +13,8 @@ import pytest
 import redbolt.asyncio
 from redbolt._waiting.waiter import Waiter
 from tests.support.clients import raw
-from tests.support.event_loops import soon
-from tests.support.time_checks import check_of_time
+from tests.support.event_loops import eventually_async
+from tests.support.timing_checks import timing_check
 
 TYPES = [
     "Lock", "RedLock", "ReentrantLock", "FencedLock", "FairLock", "read", "write", "Semaphore",
@@ -130,9 +130,9 @@ def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
 
 @pytest.mark.timing
 def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey, monkeypatch):
-    looks, outage_deadline_ns = [], Waiter.outage_deadline_ns
+    ttl_query_count, outage_deadline_ns = [], Waiter.outage_deadline_ns
     monkeypatch.setattr(
-        Waiter, "outage_deadline_ns", lambda *args: looks.append(1) or outage_deadline_ns(*args)
+        Waiter, "outage_deadline_ns", lambda *args: ttl_query_count.append(1) or outage_deadline_ns(*args)
     )
 
     async def main():
@@ -146,14 +146,14 @@ def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey
         valkey.pause()
         try:
             everybody = asyncio.gather(*[use() for _ in range(300)])
-            await soon(lambda: len(lock._wait_queue.waiters) == 300 and looks)
+            await eventually_async(lambda: len(lock._wait_queue.waiters) == 300 and ttl_query_count)
         finally:
             valkey.resume()
         await everybody
 
     run(main)
-    with check_of_time():
-        assert len(looks) < 30 * 300
+    with timing_check():
+        assert len(ttl_query_count) < 30 * 300
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
@@ -169,7 +169,7 @@ def test_waiting_readers_enter_between_two_writers(engine_kind, valkey, local_qu
         async with lock.write:
             everybody = asyncio.gather(use("write"), *[use("read") for _ in range(20)])
             groups = 1 if local_queue else 20
-            await soon(lambda: raw(valkey, "HLEN", "{name}:redbolt_readers_wait") == groups)
+            await eventually_async(lambda: raw(valkey, "HLEN", "{name}:redbolt_readers_wait") == groups)
         await everybody
         return order
 
@@ -190,11 +190,11 @@ def test_sleeping_waiters_keep_their_places_in_a_fair_lock(engine_kind, valkey, 
 
         async with lock:
             everybody = asyncio.gather(*map(use, range(4)))
-            await soon(lambda: raw(valkey, "LLEN", queue) == 4)
+            await eventually_async(lambda: raw(valkey, "LLEN", queue) == 4)
             if is_reordered:
                 raw(valkey, "RPOPLPUSH", queue, queue)
             unconfirmed_ms = int(time.time() * 1000) + 3100
-            await soon(lambda: raw(valkey, "ZCOUNT", places, unconfirmed_ms, "+inf") == 4)
+            await eventually_async(lambda: raw(valkey, "ZCOUNT", places, unconfirmed_ms, "+inf") == 4)
         await everybody
         return order
 
@@ -214,11 +214,11 @@ def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
 
         async with lock:
             everybody = asyncio.gather(*[use() for _ in range(200)])
-            await soon(lambda: raw(valkey, "LLEN", queue) == 200)
+            await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200)
             for owner in raw(valkey, "LRANGE", queue, 0, 99):  # as if they had expired during a stall
                 raw(valkey, "LREM", queue, 1, owner)
                 raw(valkey, "ZREM", places, owner)
-            await soon(lambda: raw(valkey, "LLEN", queue) == 200, 30)
+            await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200, 30)
             listeners = len(raw(valkey, "PUBSUB", "CHANNELS", "redisson_lock__channel:*"))
         await everybody
         return listeners
@@ -231,7 +231,9 @@ def test_waiters_that_are_cancelled_together_cost_linear_work(engine_kind, valke
     async def calls(size):
         use, free = await taken("FairLock", valkey, f"name:{size}", engine_kind)
         tasks = [asyncio.create_task(use()) for _ in range(size)]
-        await soon(lambda: raw(valkey, "LLEN", f"redisson_lock_queue:{{name:{size}}}") == size, 30)
+        await eventually_async(
+            lambda: raw(valkey, "LLEN", f"redisson_lock_queue:{{name:{size}}}") == size, 30
+        )
         with counting(valkey) as work:
             for task in tasks:
                 task.cancel()

@@ -8,12 +8,12 @@ import pytest
 import redbolt
 from redbolt._base.clock import NEVER
 from redbolt._holders.deadlocks import DeadlockCheck
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.databases import postgresql  # noqa: F401
 from tests.waiting.test_long_waits import LEASE, LOCKS, module_of
 
-pytestmark = [each_way, pytest.mark.usefixtures("forced_engine")]
+pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 import redbolt.asyncio
 from redbolt._operations import acquire, by_key
 from redbolt._operations.late_grants import is_expired_grant
-from tests.support.clients import PATIENT, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 
 BEYOND_A_LEASE = 31  # seconds
 
@@ -102,7 +102,7 @@ def test_a_lease_that_expires_during_the_second_request_of_a_fence_is_replaced(
         30,
         renew=renew,
         fence=True,
-        node_timeout=PATIENT,
+        node_timeout=LONG_NODE_TIMEOUT,
         engine=engine_kind,
     )
     for number, node in enumerate(nodes):  # counters that differ, and are ahead of the servers' time

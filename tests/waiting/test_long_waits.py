@@ -6,11 +6,11 @@ import pytest
 
 from redbolt._base import long_waits
 from redbolt._base.clock import now_ns
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.databases import postgresql  # noqa: F401
 
-pytestmark = [each_way, pytest.mark.usefixtures("forced_engine")]
+pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 LEASE = {"timeout": 3000, "renew": True}
 LOCKS = {
     "Lock": lambda api, urls: api.Lock(urls[0], "item", **LEASE),

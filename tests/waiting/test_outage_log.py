@@ -16,11 +16,11 @@ from redbolt.asyncio import Lock as TaskLock
 from redbolt.errors import quoted
 from redbolt.local import LocalNodes
 from tests.support.clients import eventually
+from tests.support.deployments import LOCK_TYPES, take_and_release
 from tests.support.requests import InBackground
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
-from tests.support.tasks import Cut
-from tests.support.waiting import LOCK_TYPES, take_and_release
+from tests.support.scripted_node import ScriptedNode
+from tests.support.tasks import ProxiedAsyncDeployment
 
 SECOND = 1_000_000_000
 
@@ -51,8 +51,8 @@ def test_one_waiter_speaks_for_all(
         async with cut.lock(local_queue=False, renew=False):
             return True
 
-    with Cut(lock_type, engine_kind, list(valkeys)) as cut:
-        cut.cut()
+    with ProxiedAsyncDeployment(lock_type, engine_kind, list(valkeys)) as cut:
+        cut.disconnect()
         began = time.monotonic()
         locks = [cut.thread_lock(local_queue=number % 2 == 0) for number in range(6)]
         waiting = [InBackground(lambda lock=lock: take_and_release(lock)) for lock in locks]  # type: ignore[misc]
@@ -61,7 +61,7 @@ def test_one_waiter_speaks_for_all(
         assert time.monotonic() - began >= 1
         time.sleep(0.5)
         assert not said(log, logging.INFO)
-        cut.heal()
+        cut.clear_faults()
         assert all(one.result().granted for one in waiting)
         assert tasks.result()
     (warning,) = said(log, logging.WARNING)
@@ -76,11 +76,11 @@ def test_one_waiter_speaks_for_all(
 def test_a_short_outage_is_not_logged(
     engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
 ) -> None:
-    with Cut("Lock", engine_kind, list(valkeys)) as cut:
-        cut.cut()
+    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as cut:
+        cut.disconnect()
         waiting = InBackground(lambda: take_and_release(cut.thread_lock()))
         time.sleep(0.3)
-        cut.heal()
+        cut.clear_faults()
         assert waiting.result().granted
     assert not said(log, logging.WARNING)
     assert not said(log, logging.INFO)
@@ -113,8 +113,8 @@ def test_many_short_waits_in_a_row(
     engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
 ) -> None:
     """Many short waits log as much as a single long one."""
-    with Cut("Lock", engine_kind, list(valkeys)) as cut:
-        cut.cut()
+    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as cut:
+        cut.disconnect()
         for _ in range(10):
             with pytest.raises(NodesUnavailable):
                 cut.thread_lock().acquire(blocking_timeout=0.2)

@@ -10,12 +10,12 @@ import pytest
 
 from redbolt import NodesUnavailable
 from redbolt.local import LocalNodes
-from tests.support.actors import each_way_and_loop
+from tests.support.actors import each_api_and_loop
 from tests.support.clients import SLACK, eventually
+from tests.support.deployments import LOCK_TYPES, take_and_release, ttl_queries
 from tests.support.requests import InBackground
-from tests.support.tasks import AnyThreadLock, Cut
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import LOCK_TYPES, take_and_release, ttl_queries
+from tests.support.tasks import AnyThreadLock, ProxiedAsyncDeployment
+from tests.support.timing_checks import timing_check
 
 LEASE = 0.6 * SLACK
 """Lease length in seconds of the lock that is waited for. Its current holder keeps it for much longer."""
@@ -24,8 +24,10 @@ LATE = 1.0 + 0.5 * SLACK
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def cut(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors) -> Iterator[Cut]:
-    with Cut(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
+def cut(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
+) -> Iterator[ProxiedAsyncDeployment]:
+    with ProxiedAsyncDeployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         made.take()
         yield made
 
@@ -53,9 +55,9 @@ class Waiting:
         return self._thread.is_alive()
 
 
-def quiet(cut: Cut, seconds: float) -> None:
+def quiet(cut: ProxiedAsyncDeployment, seconds: float) -> None:
     """Wait until a waiter listens, and then for this many seconds."""
-    eventually(lambda: cut.looks() > 0, what="it listens")
+    eventually(lambda: cut.ttl_query_count() > 0, what="it listens")
     time.sleep(seconds)
 
 
@@ -63,44 +65,44 @@ def quiet(cut: Cut, seconds: float) -> None:
 
 
 @pytest.mark.timing
-@each_way_and_loop
+@each_api_and_loop
 @pytest.mark.slow
-def test_a_short_outage_after_a_long_wait(cut: Cut) -> None:
+def test_a_short_outage_after_a_long_wait(cut: ProxiedAsyncDeployment) -> None:
     """A waiter that has waited for longer than one lease does not give up at the first fault."""
     waiting = [Waiting(cut.thread_lock(timeout=LEASE, local_queue=line)) for line in (True, False) * 3]
     quiet(cut, 1.5 * LEASE)
-    cut.cut()
+    cut.disconnect()
     time.sleep(LEASE / 2)
-    cut.heal()
+    cut.clear_faults()
     cut.free()
     granted = [one.ended()[0] for one in waiting]
-    with check_of_time():
+    with timing_check():
         assert all(granted)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_one_outage_after_the_other(cut: Cut) -> None:
+def test_one_outage_after_the_other(cut: ProxiedAsyncDeployment) -> None:
     """Each reply of the servers ends an outage, and the time limit starts again with the next one. The waiter
     may listen to other servers than before.
     """
 
-    def looks() -> int:
+    def ttl_query_count() -> int:
         return sum(map(ttl_queries, cut.servers))
 
     lock = cut.thread_lock(timeout=LEASE)
     waiting = Waiting(lock)
     quiet(cut, 0)
     for _ in range(4):
-        cut.cut()
+        cut.disconnect()
         time.sleep(LEASE / 2)
-        before = looks()
-        cut.heal()
-        eventually(lambda before=before: looks() > before, what="it listens again")  # type: ignore[misc]
+        before = ttl_query_count()
+        cut.clear_faults()
+        eventually(lambda before=before: ttl_query_count() > before, what="it listens again")  # type: ignore[misc]
         eventually(lambda: lock._wait_queue.outage is None, what="the reply has arrived")
     cut.free()
     granted, _ = waiting.ended()
-    with check_of_time():
+    with timing_check():
         assert granted
 
 
@@ -109,48 +111,50 @@ def test_one_outage_after_the_other(cut: Cut) -> None:
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(cut: Cut) -> None:
+def test_all_waiters_give_up_together_after_an_outage_of_one_lease_length(
+    cut: ProxiedAsyncDeployment,
+) -> None:
     """All give up at the same time, not one after the other."""
     waiting = [Waiting(cut.thread_lock(timeout=LEASE)) for _ in range(5)]
     quiet(cut, 1.5 * LEASE)
     gone = time.monotonic()
-    cut.cut()
+    cut.disconnect()
     for one in waiting:
         granted, at = one.ended()
         assert not granted
         assert at - gone >= LEASE
-        with check_of_time():
+        with timing_check():
             assert at - gone < LEASE + LATE
 
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_came_later_gives_up_later(cut: Cut) -> None:
+def test_who_came_later_gives_up_later(cut: ProxiedAsyncDeployment) -> None:
     """Each waiter gives up after an outage of one lease length of its own, during which it has waited."""
     waiting = [Waiting(cut.thread_lock(timeout=LEASE))]
     quiet(cut, 0)
-    cut.cut()
+    cut.disconnect()
     time.sleep(LEASE / 2)
     waiting += [Waiting(cut.thread_lock(timeout=LEASE)), Waiting(cut.thread_lock(timeout=2 * LEASE))]
     for one, lease in zip(waiting, (LEASE, LEASE, 2 * LEASE), strict=True):
         granted, at = one.ended()
         assert not granted
         assert at - one.began >= lease
-        with check_of_time():
+        with timing_check():
             assert at - one.began < lease + LATE + LEASE / 2
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_waiter_gives_up_before_a_first_waiter_with_a_longer_timeout(cut: Cut) -> None:
+def test_a_waiter_gives_up_before_a_first_waiter_with_a_longer_timeout(cut: ProxiedAsyncDeployment) -> None:
     first = Waiting(cut.thread_lock(timeout=LEASE), blocking_timeout=LEASE + 2 * LATE)
     quiet(cut, 0)
     second = Waiting(cut.thread_lock(timeout=LEASE))
-    cut.cut()
+    cut.disconnect()
     granted, at = second.ended()
     assert not granted
     assert at - second.began >= LEASE
-    with check_of_time():
+    with timing_check():
         assert at - second.began < LEASE + LATE
         assert first.goes_on
     assert not first.ended()[0]

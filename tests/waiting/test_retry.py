@@ -28,9 +28,9 @@ from redbolt._waiting.waiter import Waiter
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.resp import NIL, OK, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, handshake
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 E = 0.15 * SLACK
 
@@ -230,7 +230,7 @@ def test_the_retry_count_limits_attempts_on_unreachable_nodes(engine_kind: str, 
         RedLock([node.url for node in valkeys], "name", retry=Retry(3, 0.02), engine=engine_kind).acquire()
     took = time.monotonic() - started
     assert took >= 0.04
-    with check_of_time():
+    with timing_check():
         assert took < 0.04 + E
 
 
@@ -240,7 +240,7 @@ def test_a_number_of_tries_ends_before_the_time_does(engine_kind: str) -> None:
         started = time.monotonic()
         lock = Lock(node.url, "name", retry=Retry(2, 0.01), engine=engine_kind)
         assert lock.acquire(blocking_timeout=5) is False
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 0.01 + E
         assert len(tries(node)) == 2
 
@@ -253,7 +253,7 @@ def test_the_time_ends_before_the_number_of_tries_does(engine_kind: str) -> None
         assert lock.acquire(blocking_timeout=0.1) is False
         took = time.monotonic() - started
         assert took >= 0.1
-        with check_of_time():
+        with timing_check():
             assert took < 0.1 + E
         assert len(tries(node)) < 10
 
@@ -266,7 +266,7 @@ def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(
         lock = Lock(node.url, "name", sleep=30, retry=Retry(3, 0.02), engine=engine_kind)
         assert lock.acquire() is False
         assert min(gaps(node)) >= 0.019
-        with check_of_time():
+        with timing_check():
             assert max(gaps(node)) < 0.02 + E
         assert draws.bounds == []  # a policy's pauses are jittered only with a backoff
         assert lock.acquire(sleep=0.06) is False
@@ -285,7 +285,7 @@ def test_pauses_between_attempts_follow_the_retry_policy(engine_kind: str, draws
         assert lock.acquire() is False
         for gap, wanted in zip(gaps(node), (0.01, 0.02, 0.04, 0.05), strict=True):
             assert gap >= wanted - 0.001
-            with check_of_time():
+            with timing_check():
                 assert gap < wanted + E
     assert draws.bounds[:4] == pytest.approx([0.01, 0.02, 0.04, 0.05])
 
@@ -323,7 +323,7 @@ def test_a_wait_uses_its_whole_time_and_no_more(
         assert lock.acquire(blocking_timeout=0.1) is False
         ended = time.monotonic()
         assert ended - started >= 0.1
-        with check_of_time():
+        with timing_check():
             assert ended - started < 0.1 + E
             # The last attempt starts before the deadline, and arrives a moment later.
             assert tries(node)[-1] <= started + 0.1 + E
@@ -381,11 +381,11 @@ def split(yes: int, no: int, times: int) -> Iterator[list[ScriptedNode]]:
 def test_a_split_vote_is_retried_sooner_than_a_held_lock(virtual: Virtual, draws: Draws) -> None:
     """The longest pause is four request times, and doubles. After three, it is taken to be held."""
     assert virtual.run([REFUSED] * 6 + [GRANTED], Retry(delay=1), None, round_s=0.01, yes=2)
-    pauses = [later - earlier for earlier, later in itertools.pairwise([0, *virtual.tries_s])]
-    assert pauses == pytest.approx([0.04, 0.09, 0.17, 1, 1, 1], rel=0.2)
+    backoffs = [later - earlier for earlier, later in itertools.pairwise([0, *virtual.tries_s])]
+    assert backoffs == pytest.approx([0.04, 0.09, 0.17, 1, 1, 1], rel=0.2)
 
 
-def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str, pauses: list[float]) -> None:
+def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str, backoffs: list[float]) -> None:
     with split(yes=2, no=3, times=2) as nodes:
         urls = [node.url for node in nodes]
         lock = RedLock(urls, "name", sleep=60, node_timeout=5, engine=engine_kind, waiting="polling")
@@ -409,5 +409,5 @@ def test_forked_workers_with_the_same_seed_draw_different_jitter() -> None:
             os._exit(0)
         os.waitpid(child, 0)
     os.close(writer)
-    with open(reader) as pauses:
-        assert len(set(pauses.read().split())) == 3
+    with open(reader) as backoffs:
+        assert len(set(backoffs.read().split())) == 3

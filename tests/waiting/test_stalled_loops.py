@@ -11,8 +11,8 @@ import redbolt
 import redbolt.asyncio
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.lock_uses import visit
-from tests.support.time_checks import check_of_time
+from tests.support.lock_uses import enter_and_exit_async
+from tests.support.timing_checks import timing_check
 
 LIMIT = 5 * SLACK  # seconds; far less than a lease
 
@@ -33,7 +33,7 @@ def tasks_of_a_blocked_loop(lock, background):
     is_blocked, may_go_on = threading.Event(), threading.Event()
 
     async def visits():
-        return await asyncio.gather(*[visit(lock) for _ in range(3)])
+        return await asyncio.gather(*[enter_and_exit_async(lock) for _ in range(3)])
 
     def block():
         is_blocked.set()
@@ -62,12 +62,12 @@ def test_a_waiter_passes_a_blocked_loop_within_two_seconds(
         if caller == "thread":
             waiter = background.submit(visit_in_thread, thread_lock)
         else:
-            waiter = background.submit(other_loop.do, visit(task_lock))
+            waiter = background.submit(other_loop.do, enter_and_exit_async(task_lock))
         raw(valkey, "DEL", "name")
         freed = time.monotonic()
 
         assert waiter.result(LIMIT)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - freed < 2
 
 
@@ -90,7 +90,7 @@ def test_the_next_waiter_looks_out_when_one_has_given_up(valkey, task_lock, back
     async def visit_after_it():
         await asyncio.sleep(0.05)
         raw(valkey, "DEL", "name")
-        return await visit(task_lock)
+        return await enter_and_exit_async(task_lock)
 
     with closing(LoopThread()) as other_loop, tasks_of_a_blocked_loop(task_lock, background):
         assert background.submit(other_loop.do, two_waiters()).result(LIMIT) == [False, True]
@@ -101,7 +101,7 @@ def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lo
     queue = task_lock._wait_queue
 
     with closing(LoopThread()) as loop:
-        task = background.submit(loop.do, visit(task_lock))
+        task = background.submit(loop.do, enter_and_exit_async(task_lock))
         eventually(lambda: queue.waiters)
         waiters = queue.front(None)
         thread = background.submit(visit_in_thread, thread_lock)

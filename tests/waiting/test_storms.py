@@ -18,10 +18,10 @@ from redbolt import NodesUnavailable
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.programs import expect, finish, program, tell
+from tests.support.deployments import command_calls
+from tests.support.programs import expect, finish, program, send_line
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import calls
+from tests.support.timing_checks import timing_check
 
 THREADS = 8
 APART = 0.1  # seconds between two connects of a process to an unavailable node
@@ -96,7 +96,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
         before = len(proxy.accepted)
         time.sleep(1.2)
         accepted = proxy.accepted[before:]
-        with check_of_time():
+        with timing_check():
             assert accepted
             took = time.monotonic() - accepted[0]
             assert 3 <= len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
@@ -107,7 +107,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
         started = time.monotonic()
         eventually(lambda: proxy.open_connections > 0, 1, "it is found soon")
         hammer.served()
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 1.5 * SLACK
 
 
@@ -141,14 +141,14 @@ def test_one_connect_finds_out_whether_a_node_is_there(engine_kind: str, valkeys
     with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url], engine_kind, "threads") as hammer:
         with hammer.resting():  # a reply that is read after the reset would mark the node as available
             before = len(proxy.accepted)
-            proxy.swallow()
+            proxy.blackhole()
             proxy.reset_connections()
             started = time.monotonic()
         eventually(lambda: len(proxy.accepted) >= before + 4)
         accepted = proxy.accepted[before:]
         took = accepted[-1] - started
         assert len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
-        proxy.heal()
+        proxy.clear_faults()
         hammer.served()
 
 
@@ -175,7 +175,9 @@ def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: Loc
     count = 50 if SLACK == 1 else 12  # a sanitizer needs more memory for each process
     with FaultProxy(valkeys[0]) as proxy:
         urls = [proxy.url, *[server.url for server in valkeys][1:]]
-        with program("crowd", "crowd", urls=urls, engine_kind=engine_kind, processes=count) as process:
+        with program(
+            "many_processes", "many_processes", urls=urls, engine_kind=engine_kind, processes=count
+        ) as process:
             expect(process, "running")
             eventually(lambda: proxy.open_connections >= count, 90)
             valkeys[0].kill()
@@ -188,7 +190,7 @@ def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: Loc
                 eventually(lambda: proxy.open_connections >= count, 90)
                 assert len(proxy.accepted) - before - away <= 3 * count
             finally:  # a connection is also missing if its process has failed, and this tells why
-                tell(process)
+                send_line(process)
                 results = json.loads(finish(process, 60))
     assert min(cycles for cycles, _ in results) > 3
     for server in valkeys:
@@ -222,16 +224,16 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
     assert alone.acquire(blocking=True, blocking_timeout=5 * SLACK)
     assert time.monotonic() - started < 3 * SLACK
     alone.release()
-    before = calls(valkeys[0], "SET")
+    before = command_calls(valkeys[0], "SET")
 
     def takes_part() -> bool:
         with lock:
             pass
-        return calls(valkeys[0], "SET") > before
+        return command_calls(valkeys[0], "SET") > before
 
     eventually(takes_part)
     recent = 6  # attempts since the clock has moved may need an undo; the twenty before must get none
-    assert calls(valkeys[0], "DELIFEQ", "EVAL") <= calls(valkeys[0], "SET") + recent
+    assert command_calls(valkeys[0], "DELIFEQ", "EVAL") <= command_calls(valkeys[0], "SET") + recent
 
 
 @pytest.mark.timing
@@ -239,7 +241,7 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
 def test_without_descriptors(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [server.url for server in valkeys]
     for some in (urls[:1], urls):
-        with program("crowd", "without_descriptors", urls=some, engine_kind=engine_kind) as process:
+        with program("many_processes", "without_descriptors", urls=some, engine_kind=engine_kind) as process:
             finish(process)
 
 
@@ -247,7 +249,7 @@ def test_without_descriptors(engine_kind: str, valkeys: LocalNodes) -> None:
 @pytest.mark.parametrize("what", ["names", "ports"])
 def test_on_a_network_of_its_own(engine_kind: str, what: str) -> None:
     """Host names that the name server does not resolve in time, and no free local port."""
-    with program("island", what, engine_kind=engine_kind) as process:
+    with program("network_namespace", what, engine_kind=engine_kind) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == 77:
             pytest.skip(f"cannot create a network namespace: {errors.strip()}")

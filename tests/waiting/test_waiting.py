@@ -20,23 +20,23 @@ import pytest
 import redbolt
 from redbolt import Lock, RedLock, ReentrantLock, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.monitor import Monitor
-from tests.support.programs import expect, finish, program, tell
-from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import Waiters
-from tests.support.waiting import (
-    LIMITS,
+from tests.support.actors import Actors, each_api, each_api_and_loop
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.deployments import (
     NAME,
+    SERVER_LIMITATIONS,
     Deployment,
-    Limited,
-    Stranger,
-    calls,
-    settled,
+    LimitedServer,
+    OtherClient,
+    command_calls,
+    stable_count,
     take_and_release,
 )
+from tests.support.monitor import Monitor
+from tests.support.programs import expect, finish, program, send_line
+from tests.support.requests import InBackground
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import Waiters
 
 E = 0.15 * SLACK
 """Seconds that a slow machine may add."""
@@ -51,7 +51,7 @@ only = pytest.mark.parametrize
 
 
 @pytest.mark.gate
-@each_way_and_loop
+@each_api_and_loop
 def test_a_waiter_is_notified_of_a_release(anywhere: Deployment) -> None:
     lock = anywhere.lock()
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "not waited yet")
@@ -70,14 +70,17 @@ def test_a_lock_that_changes_hands_is_got_in_the_end(anywhere: Deployment) -> No
     anywhere.take()
     waiting = anywhere.waiter()
     for number in range(5):
-        looks = anywhere.looks()
+        ttl_query_count = anywhere.ttl_query_count()
         anywhere.take(token=f"token {number}")
-        eventually(lambda looks=looks: anywhere.looks() > looks, what="it listens again")  # type: ignore[misc]
+        eventually(
+            lambda ttl_query_count=ttl_query_count: anywhere.ttl_query_count() > ttl_query_count,
+            what="it listens again",
+        )  # type: ignore[misc]
     freed = anywhere.free(publish=False)
     assert waiting.result().at - freed < SOON
 
 
-@each_way_and_loop
+@each_api_and_loop
 @only("lock_type", ["ReentrantLock"], indirect=True)
 def test_a_release_is_published(anywhere: Deployment) -> None:
     anywhere.take()
@@ -99,20 +102,20 @@ def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(anywh
     anywhere.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
-    with check_of_time():
+    with timing_check():
         assert outcome.took < 0.4 + E
 
 
-@each_way
+@each_api
 def test_polling(anywhere: Deployment) -> None:
     anywhere.take()
     lock = anywhere.lock(waiting="polling", sleep=0.03)
     waiting = InBackground(lambda: take_and_release(lock))
     tries = ("SET", "EVALSHA", "EVAL")
     first = anywhere.in_order()[0]
-    before = calls(first, *tries)
-    eventually(lambda: calls(first, *tries) >= before + 5)
-    assert calls(first, "SUBSCRIBE", "CLIENT|TRACKING") == 0
+    before = command_calls(first, *tries)
+    eventually(lambda: command_calls(first, *tries) >= before + 5)
+    assert command_calls(first, "SUBSCRIBE", "CLIENT|TRACKING") == 0
     assert lock.waiting == "polling"
     freed = anywhere.free()
     assert waiting.result().at - freed < 0.03 + SOON
@@ -124,8 +127,8 @@ def test_polling_keeps_its_pace(anywhere: Deployment) -> None:
     assert not anywhere.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
     most = 2 * (time.monotonic() - started) / 0.05 + 12  # each pause is random, between 0 and ``sleep``
     for server in anywhere.servers:
-        assert calls(server, "SET", "EVALSHA") - anywhere.writes <= most
-        assert calls(server, "SUBSCRIBE", "CLIENT|TRACKING") == 0
+        assert command_calls(server, "SET", "EVALSHA") - anywhere.writes <= most
+        assert command_calls(server, "SUBSCRIBE", "CLIENT|TRACKING") == 0
 
 
 def test_tracking_that_was_asked_for(anywhere: Deployment) -> None:
@@ -163,10 +166,10 @@ def test_a_plain_lock_has_no_channel(engine_kind: str, valkey: LocalNode) -> Non
 # ---- servers that lack a method ----
 
 
-@each_way
-@only("limit", LIMITS)
+@each_api
+@only("limit", SERVER_LIMITATIONS)
 def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors: Actors, limit: str) -> None:
-    with Limited(LIMITS[limit][0]) as server:
+    with LimitedServer(SERVER_LIMITATIONS[limit][0]) as server:
         lock = actors.classes.Lock(server.node.url, NAME, 10, sleep=0.02, engine=engine_kind)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == "polling")
@@ -188,13 +191,13 @@ def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors:
         assert forced.acquire(blocking=False) is False
 
 
-@each_way
-@only("limit", LIMITS)
+@each_api
+@only("limit", SERVER_LIMITATIONS)
 def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(
     engine_kind: str, actors: Actors, limit: str
 ) -> None:
-    background, has_channels = LIMITS[limit]
-    with Limited(background) as server:
+    background, has_channels = SERVER_LIMITATIONS[limit]
+    with LimitedServer(background) as server:
         lock = actors.classes.ReentrantLock(
             server.node.url, NAME, 10, sleep=60 if has_channels else 0.02, engine=engine_kind
         )
@@ -214,16 +217,16 @@ def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(
         assert lock.waiting == way
 
 
-@each_way
-@only("limit", LIMITS)
+@each_api
+@only("limit", SERVER_LIMITATIONS)
 @only("forced", ["tracking", "channel"])
 def test_a_way_that_was_asked_for_and_is_not_there(
     engine_kind: str, actors: Actors, limit: str, forced: str
 ) -> None:
-    background, has_channels = LIMITS[limit]
+    background, has_channels = SERVER_LIMITATIONS[limit]
     if forced == "channel" and has_channels:
         pytest.skip("the error for an unsupported waiting='channel' does not apply to a server with pub/sub")
-    with Limited(background) as server:
+    with LimitedServer(background) as server:
         lock = actors.classes.ReentrantLock(
             server.node.url, NAME, 10, sleep=60, engine=engine_kind, waiting=forced
         )
@@ -237,21 +240,21 @@ def test_a_way_that_was_asked_for_and_is_not_there(
 def test_many_nodes_poll_only_if_none_can_track(engine_kind: str, valkeys: LocalNodes) -> None:
     """If only some of the nodes support tracking, the waiter listens to those."""
     with ExitStack() as stack:
-        limited = [stack.enter_context(Limited(LIMITS["no TRACKING"][0])) for _ in range(3)]
+        limited = [stack.enter_context(LimitedServer(SERVER_LIMITATIONS["no TRACKING"][0])) for _ in range(3)]
         urls = [server.node.url for server in limited]
-        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=engine_kind, node_timeout=PATIENT)
+        lock = RedLock(urls, NAME, 10, sleep=0.02, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
         # On a slow machine, one wait can end before all nodes have refused tracking.
         eventually(lambda: not lock.acquire(blocking_timeout=0.2 * SLACK) and lock.waiting == "polling")
         urls[1:] = [node.url for node in valkeys][:2]
-        with Stranger(list(valkeys)[:2]) as stranger:
-            stranger.ask(["CONFIG", "RESETSTAT"])
-            stranger.ask(["SET", NAME, "x", "PX", 20_000])
-            lock = RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=PATIENT)
+        with OtherClient(list(valkeys)[:2]) as other_client:
+            other_client.ask(["CONFIG", "RESETSTAT"])
+            other_client.ask(["SET", NAME, "x", "PX", 20_000])
+            lock = RedLock(urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
             waiting = InBackground(lambda: take_and_release(lock))
-            eventually(lambda: all(calls(node, "PTTL") for node in list(valkeys)[:2]))
+            eventually(lambda: all(command_calls(node, "PTTL") for node in list(valkeys)[:2]))
             limited[0].taken = False
             freed = time.monotonic()
-            stranger.ask(["DEL", NAME])
+            other_client.ask(["DEL", NAME])
             assert waiting.result().at - freed < SOON
             assert lock.waiting == "tracking"
 
@@ -275,7 +278,7 @@ def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, r
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == way)
         if way == "channel":
-            eventually(lambda: anywhere.looks() > 0)
+            eventually(lambda: anywhere.ttl_query_count() > 0)
         assert "does not know or permit" in lock.waiting.reason
         freed = anywhere.free()
         outcome = waiting.result()
@@ -308,23 +311,23 @@ def test_who_waits_does_little(anywhere: Deployment) -> None:
     ):
         assert process.stdout is not None
         expect(process, "waiting")
-        eventually(lambda: anywhere.looks() > 0, 10)
-        eventually(lambda: all(calls(server, "TYPE") for server in anywhere.servers[-1:]))
+        eventually(lambda: anywhere.ttl_query_count() > 0, 10)
+        eventually(lambda: all(command_calls(server, "TYPE") for server in anywhere.servers[-1:]))
         monitors = [all_.enter_context(Monitor(server)) for server in anywhere.servers]
-        tell(process)
+        send_line(process)
         before, _ = json.loads(process.stdout.readline())
         time.sleep(2)
-        tell(process)
+        send_line(process)
         after, done = json.loads(process.stdout.readline())
         assert not done
-        with check_of_time():
+        with timing_check():
             for monitor in monitors:
                 assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
             assert after - before < 0.02 * SLACK
         anywhere.free()
 
         def is_done() -> bool:
-            tell(process)
+            send_line(process)
             assert process.stdout is not None
             return bool(json.loads(process.stdout.readline())[1])
 
@@ -343,9 +346,9 @@ def test_a_rare_renewal_costs_one_query(anywhere, clock):
     waiting = anywhere.waiter()
     for number in range(4):
         clock(0.11)
-        looks, tries = settled(anywhere.looks), attempts(anywhere)
+        ttl_query_count, tries = stable_count(anywhere.ttl_query_count), attempts(anywhere)
         anywhere.renew()
-        eventually(lambda looks=looks: anywhere.looks() > looks)
+        eventually(lambda ttl_query_count=ttl_query_count: anywhere.ttl_query_count() > ttl_query_count)
         assert number < 2 or attempts(anywhere) == tries
     freed = anywhere.free()
     assert waiting.result().at - freed < SOON
@@ -357,18 +360,18 @@ def test_attempts_are_rate_limited_during_frequent_renewals(anywhere: Deployment
     anywhere.take()
     if anywhere.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("a ReentrantLock's hash cannot be renewed with SET")
-    if b"-" in anywhere.stranger.ask(RENEWALS[renewal])[0][:1]:
+    if b"-" in anywhere.other_client.ask(RENEWALS[renewal])[0][:1]:
         pytest.skip("this Redis version cannot renew a key with SET IFEQ")
     waiting = anywhere.waiter(anywhere.lock(waiting="tracking"))
     time.sleep(0.1)
-    anywhere.stranger.ask(["CONFIG", "RESETSTAT"])
+    anywhere.other_client.ask(["CONFIG", "RESETSTAT"])
     started, count = time.monotonic(), 0
     while time.monotonic() < started + 0.5:
-        anywhere.stranger.ask(*[RENEWALS[renewal]] * 20)
+        anywhere.other_client.ask(*[RENEWALS[renewal]] * 20)
         count += 20
     took = time.monotonic() - started
     for server in anywhere.servers:
-        sent = calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
+        sent = command_calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
         assert sent < 2 * took / 0.002 * 1.1 + 20
     freed = anywhere.free()
     assert waiting.result().at - freed < SOON
@@ -377,7 +380,7 @@ def test_attempts_are_rate_limited_during_frequent_renewals(anywhere: Deployment
 def attempts(anywhere):
     """How many attempts each server has received."""
     names = ("EXISTS",) if anywhere.lock_type == "ReentrantLock" else ("SET",)
-    return [calls(server, *names) for server in anywhere.servers]
+    return [command_calls(server, *names) for server in anywhere.servers]
 
 
 # ---- the arguments of `acquire`, and the deadline ----
@@ -397,8 +400,8 @@ def test_acquire_arguments_set_the_sleep_and_the_token(anywhere: Deployment) -> 
         return same
 
     waiting = InBackground(use)
-    before = calls(first, *tries)
-    eventually(lambda: calls(first, *tries) > before + 4)
+    before = command_calls(first, *tries)
+    eventually(lambda: command_calls(first, *tries) > before + 4)
     anywhere.free()
     assert waiting.result()
 
@@ -423,11 +426,11 @@ def test_wake_ups_move_no_deadline(anywhere: Deployment, noise: str) -> None:
     outcome = waiting.result()
     assert not outcome.granted
     assert outcome.took > 0.495
-    with check_of_time():
+    with timing_check():
         assert outcome.took < 0.5 + E
 
 
-@each_way_and_loop
+@each_api_and_loop
 @pytest.mark.timing
 def test_each_waiter_has_its_own_deadline(anywhere: Deployment) -> None:
     anywhere.take()
@@ -442,15 +445,15 @@ def test_each_waiter_has_its_own_deadline(anywhere: Deployment) -> None:
         outcome = waiting.result()
         assert not outcome.granted
         assert outcome.took > limit - 0.005
-        with check_of_time():
+        with timing_check():
             assert outcome.took < limit + E
         late.append(outcome.took - limit)
-    with check_of_time():
+    with timing_check():
         assert min(late) < 0.05 * SLACK  # the machine does not stall every time
     assert not anywhere.lock()._wait_queue.waiters
 
 
-@each_way
+@each_api
 def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[float], None]) -> None:
     """Also that of a waiter that polls."""
     new = partial(anywhere.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
@@ -459,7 +462,7 @@ def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[f
     # In this order, since `waiter` returns at any query of a TTL, and the one that polls also sends one.
     waiting = anywhere.waiter(new(), blocking_timeout=3600)
     polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
-    looks = anywhere.looks()
+    ttl_query_count = anywhere.ttl_query_count()
     clock(1800)
     waiting.join(0.05)
     assert waiting.is_alive()
@@ -467,10 +470,10 @@ def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[f
     clock(1801)
     assert not waiting.result(1).granted
     assert polling.result(1) is False
-    assert anywhere.looks() < looks + 20
+    assert anywhere.ttl_query_count() < ttl_query_count + 20
 
 
-@each_way
+@each_api
 @pytest.mark.timing
 def test_with_a_number_of_tries_it_ends_after_them(anywhere: Deployment) -> None:
     anywhere.take()
@@ -479,7 +482,7 @@ def test_with_a_number_of_tries_it_ends_after_them(anywhere: Deployment) -> None
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert outcome.took > 0.095
-    with check_of_time():
+    with timing_check():
         assert outcome.took < 0.1 + E
     eventually(lambda: max(attempts(anywhere)) - before == 3)
 
@@ -496,17 +499,19 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
     def clients() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
 
-    with Stranger([valkey]) as stranger:
-        stranger.ask(*(["SET", f"name {number}", "x", "PX", 10**6] for number in range(names)))
+    with OtherClient([valkey]) as other_client:
+        other_client.ask(*(["SET", f"name {number}", "x", "PX", 10**6] for number in range(names)))
         before = clients()
         arguments: dict[str, Any] = {
             "threads": 1000,
             "names": names,
-            "impatient": 100,
-            "patience": 4.0,
-            "few": 20,
+            "timed_waiters": 100,
+            "timeout": 4.0,
+            "max_new_fds": 20,
         }
-        with program("waits", "crowd", urls=[valkey.url], engine_kind=engine_kind, **arguments) as process:
+        with program(
+            "waits", "many_waiters", urls=[valkey.url], engine_kind=engine_kind, **arguments
+        ) as process:
             assert process.stdout is not None
             line = process.stdout.readline()
             assert line, process.communicate()[1]
@@ -515,8 +520,8 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
             assert descriptors <= 20
             assert threads <= 900 + 5
             assert (any_granted, done) == (False, 0)
-            stranger.ask(*(["DEL", f"name {number}"] for number in range(names)))
-            tell(process)
+            other_client.ask(*(["DEL", f"name {number}"] for number in range(names)))
+            send_line(process)
             line, errors = process.communicate(timeout=30 * SLACK)
             assert process.returncode == 0, errors
             assert all(one.startswith("still waiting for lock") for one in errors.splitlines()), errors
@@ -524,8 +529,8 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
             assert granted == 900
             assert descriptors <= 0
             assert threads <= 0
-        assert stranger.ask(["DBSIZE"]) == [b":0\r\n"]
-    with check_of_time():
+        assert other_client.ask(["DBSIZE"]) == [b":0\r\n"]
+    with timing_check():
         assert not errors, "the replies have not been read for two seconds"
 
 
@@ -551,7 +556,7 @@ def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
         for process in processes:
             expect(process, "ready")
         for process in processes:
-            tell(process)
+            send_line(process)
         results = [json.loads(finish(process)) for process in processes]
     served = [count for result in results for count in result["served"]]
     assert sum(served) == int(raw(nodes[0], "GET", "number"))
@@ -590,7 +595,7 @@ def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valk
     new = partial(getattr(redbolt, lock_type), valkey.url, NAME, engine=engine_kind, **options)
     with new():
         waiting = [InBackground(lambda: new().acquire()) for _ in range(5)]
-        eventually(lambda: calls(valkey, "PTTL") and all(is_asleep(thread) for thread in waiting))
+        eventually(lambda: command_calls(valkey, "PTTL") and all(is_asleep(thread) for thread in waiting))
         for threads in waiting[-1:], waiting[:-1]:
             started = time.monotonic()
             for thread in threads:
@@ -600,10 +605,10 @@ def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valk
             for thread in threads:
                 with pytest.raises(TimeLimit):
                     thread.result()
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < 1 + SOON
     outcome = take_and_release(new(), blocking_timeout=SOON)
-    with check_of_time():
+    with timing_check():
         assert outcome.granted
 
 
@@ -622,10 +627,10 @@ def test_a_child_waits_anew(anywhere: Deployment) -> None:
         engine_kind=anywhere.engine_kind,
     ) as process:
         expect(process, "waiting")
-        eventually(lambda: anywhere.looks() > 0, 10)
-        looks = anywhere.looks()
-        tell(process)
+        eventually(lambda: anywhere.ttl_query_count() > 0, 10)
+        ttl_query_count = anywhere.ttl_query_count()
+        send_line(process)
         expect(process, "forked")
-        eventually(lambda: anywhere.looks() > looks)
+        eventually(lambda: anywhere.ttl_query_count() > ttl_query_count)
         anywhere.free(publish=False)
         finish(process)

@@ -19,10 +19,10 @@ from redbolt._redis.commands import QUEUE_JOIN
 from redbolt._waiting.wait_loop import WaitLoop
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
+from tests.support.deployments import LOCK_TYPES, release_with_retry
 from tests.support.requests import InBackground
-from tests.support.tasks import AnyLock, AnyThreadLock, Cut, Tasks, in_tasks
-from tests.support.waiters import nothing_left, token_on
-from tests.support.waiting import LOCK_TYPES, let_go
+from tests.support.tasks import AnyLock, AnyThreadLock, AsyncDeployment, ProxiedAsyncDeployment, in_tasks
+from tests.support.waiters import assert_no_keys_left, token_on
 
 SOON = 2.0 * SLACK
 """Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
@@ -64,16 +64,23 @@ def cancelled_when_granted(victim, engine):
 @pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
 @in_tasks
 async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
-    for_tasks: Tasks, line: bool, loop_kind: str
+    async_deployment: AsyncDeployment, line: bool, loop_kind: str
 ) -> None:
-    for_tasks.take()
+    async_deployment.take()
     waiting: list[Task[bool]] = []
     for _ in range(4):
-        looks, lock = for_tasks.looks(), for_tasks.lock(timeout=LEASE, local_queue=line)
+        ttl_query_count, lock = (
+            async_deployment.ttl_query_count(),
+            async_deployment.lock(timeout=LEASE, local_queue=line),
+        )
         waiting.append(asyncio.create_task(take_and_release(lock)))
-        await (for_tasks.hears(looks) if not line or len(waiting) == 1 else asyncio.sleep(0))
+        await (
+            async_deployment.wait_until_listening(ttl_query_count)
+            if not line or len(waiting) == 1
+            else asyncio.sleep(0)
+        )
     with cancelled_when_granted(waiting[0], lock._lock_engine) as hit:
-        for_tasks.free()
+        async_deployment.free()
         _, late = await asyncio.wait(waiting, timeout=SOON)
     for task in late:
         task.cancel()
@@ -82,7 +89,7 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
     assert waiting[0].cancelled()
     assert not late
     assert all(task.result() for task in waiting[1:])
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 @pytest.mark.timing
@@ -92,46 +99,46 @@ async def test_a_try_that_was_answered_too_late(
     engine_kind: str, valkeys: LocalNodes, lock_type: str, loop_kind: str
 ) -> None:
     """It acquires the lock after its time limit, and another waiter is refused before the undo."""
-    with Cut(lock_type, engine_kind, list(valkeys)) as for_tasks:
-        for_tasks.take()
-        hasty = for_tasks.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
-        patient = for_tasks.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
+    with ProxiedAsyncDeployment(lock_type, engine_kind, list(valkeys)) as async_deployment:
+        async_deployment.take()
+        hasty = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
+        patient = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
         tasks = []
         for lock, wait in ((hasty, 0.6 * SLACK), (patient, None)):
-            looks = for_tasks.looks()
+            ttl_query_count = async_deployment.ttl_query_count()
             tasks.append(asyncio.create_task(take_and_release(lock, blocking_timeout=wait)))
-            await for_tasks.hears(looks)
-        for_tasks.hold("up")
-        for_tasks.free()
+            await async_deployment.wait_until_listening(ttl_query_count)
+        async_deployment.hold("up")
+        async_deployment.free()
         with suppress(redbolt.NodesUnavailable):
             assert not await tasks[0]
-        for_tasks.heal()
+        async_deployment.clear_faults()
         async with asyncio.timeout(SOON):
             assert await tasks[1]
-        nothing_left(for_tasks.servers)
+        assert_no_keys_left(async_deployment.servers)
 
 
 @pytest.fixture(params=[0, 4], ids=["alone", "another thread reads"])
-def taken(request: pytest.FixtureRequest, for_tasks: Tasks) -> Iterator[Tasks]:
+def taken(request: pytest.FixtureRequest, async_deployment: AsyncDeployment) -> Iterator[AsyncDeployment]:
     """A place whose lock another client holds. So many threads wait there for locks with other names."""
     names = [f"other {number}" for number in range(request.param)]
     others = []
     for name in names:
-        for_tasks.take(name=name)
-        lock = for_tasks.thread_lock(name)
+        async_deployment.take(name=name)
+        lock = async_deployment.thread_lock(name)
         others.append(InBackground(lambda lock=lock: lock.acquire() and lock.release()))  # type: ignore[misc]
         eventually(lambda lock=lock: lock._wait_queue.waiters and lock._wait_queue.waiters[0].listener)  # type: ignore[misc]
-    for_tasks.take()
-    yield for_tasks
+    async_deployment.take()
+    yield async_deployment
     for name in names:
-        for_tasks.free(name)
+        async_deployment.free(name)
     for one in others:
         one.result()
 
 
 @pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
 def test_a_thread_is_interrupted_as_the_lock_becomes_its(
-    taken: Tasks, line: bool, monkeypatch: pytest.MonkeyPatch
+    taken: AsyncDeployment, line: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, victims = WaitLoop.__init__, []
 
@@ -148,16 +155,19 @@ def test_a_thread_is_interrupted_as_the_lock_becomes_its(
 
     def work(lock: AnyThreadLock) -> bool:
         if lock.acquire():
-            let_go(lock)
+            release_with_retry(lock)
         return True
 
     waiting = []
     for number in range(4):
-        looks = taken.looks()
+        ttl_query_count = taken.ttl_query_count()
         lock = taken.thread_lock(timeout=LEASE, local_queue=line)
         waiting.append(InBackground(lambda lock=lock: work(lock)))  # type: ignore[misc]
         if number == 0 or not line:
-            eventually(lambda looks=looks: taken.looks() > looks, what="it listens")  # type: ignore[misc]
+            eventually(
+                lambda ttl_query_count=ttl_query_count: taken.ttl_query_count() > ttl_query_count,
+                what="it listens",
+            )  # type: ignore[misc]
     victims += waiting if not line else waiting[:1]
     freed = taken.free()
     ends = []

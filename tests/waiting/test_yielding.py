@@ -9,9 +9,9 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._waiting.lock_registry import MAX_STREAKS, STREAK_HOLDS
 from tests.support.clients import raw
-from tests.support.time_checks import check_of_time
+from tests.support.deployments import command_calls
+from tests.support.timing_checks import timing_check
 from tests.support.waiters import Waiters
-from tests.support.waiting import calls
 
 
 def run(lock, clock, seconds=0.1):
@@ -19,7 +19,7 @@ def run(lock, clock, seconds=0.1):
     for _ in range(STREAK_HOLDS):
         with lock:
             clock(seconds)
-    with check_of_time():
+    with timing_check():
         assert lock._wait_queue.yields_until_ns
 
 
@@ -31,10 +31,10 @@ def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
     raw(valkey, "CONFIG", "RESETSTAT")
     for _ in range(STREAK_HOLDS - 1):
         with lock:
-            with check_of_time():
+            with timing_check():
                 assert raw(valkey, "KEYS", "*") == [name]
-    with check_of_time():
-        assert calls(valkey, "ZRANGE") == 1
+    with timing_check():
+        assert command_calls(valkey, "ZRANGE") == 1
 
 
 def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock):
@@ -42,11 +42,11 @@ def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock
     new = partial(redbolt.Lock, valkey.url, "name", 600, engine=engine_kind)
     run(lock := new(), clock)
     lock._wait_queue.yields_until_ns = now_ns() + 100 * 10**9
-    line = Waiters(new)
-    line.join(0)
-    line.join(1, blocking_timeout=20)
+    waiters = Waiters(new)
+    waiters.join(0)
+    waiters.join(1, blocking_timeout=20)
     clock(10)
-    assert line.end() == [True, True]
+    assert waiters.end() == [True, True]
 
 
 def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):

@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 
 import redbolt.asyncio.zookeeper
 import redbolt.zookeeper
-from tests.support.actors import WAYS, Actor
+from tests.support.actors import APIS, Actor
 from tests.support.clients import SLACK
 from tests.support.owners import TaskOwner, ThreadOwner
 from tests.support.zookeeper import ZooKeepers, require
@@ -48,7 +48,7 @@ def zookeepers() -> Iterator[ZooKeepers]:
         yield servers
 
 
-@pytest.fixture(params=WAYS)
+@pytest.fixture(params=APIS)
 def people(request: pytest.FixtureRequest, zookeepers: ZooKeepers) -> Iterator[People]:
     made = People(request.param, zookeepers.url)
     yield made

@@ -27,7 +27,7 @@ from redbolt._zookeeper.session import session_for
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 from tests.support.zookeeper import ZooKeepers
 from tests.zookeeper.conftest import SESSION, People
 
@@ -389,20 +389,20 @@ def test_silence_ends_a_lock_before_its_session_does() -> None:
         took = time.monotonic() - began
         assert not lock.held
         assert is_lost
-        with check_of_time():
+        with timing_check():
             assert took <= SESSION + 0.5 * SLACK
         with pytest.raises(NodesUnavailable):
             redbolt.zookeeper.Lock(servers.url, "other", SESSION).acquire(blocking=False)
         servers.resume()
         with pytest.raises(LockLost):
             lock.release()
-        with check_of_time():
+        with timing_check():
             assert lock.acquire(blocking_timeout=20 * SLACK)
         servers.kill()
         servers.start()
         servers.wait()
         other = redbolt.zookeeper.Lock(servers.url, "other", SESSION)
-        with check_of_time():
+        with timing_check():
             assert other.acquire(blocking_timeout=20 * SLACK)
         other.release()
         redbolt.zookeeper.close()

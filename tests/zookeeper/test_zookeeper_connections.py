@@ -12,8 +12,8 @@ from redbolt import LockLost, NodesUnavailable, SetupError, zookeeper
 from redbolt._zookeeper.connection import _Handler
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
-from tests.support.tls import Certificate, TlsFront
+from tests.support.timing_checks import timing_check
+from tests.support.tls import Certificate, TlsProxy
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
@@ -25,7 +25,7 @@ def server(zookeepers):
 
 
 def test_tls_checks_the_certificate_and_its_name(server, tmp_path):
-    with TlsFront(server, Certificate(tmp_path, valid_for="DNS:localhost")) as front:
+    with TlsProxy(server, Certificate(tmp_path, valid_for="DNS:localhost")) as front:
         client = KazooClient(f"localhost:{front.port}/tls", 3, use_ssl=True, ca=front.ca)
         with redbolt.connect(f"zks://localhost:{front.port}/tls?ca={front.ca}").lock("job"):
             same = redbolt.connect(client).lock("job")
@@ -52,7 +52,7 @@ def test_sasl(server):
 def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
     with FaultProxy((server.host, server.port)) as one, FaultProxy((server.host, server.port)) as two:
         servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
-        with check_of_time(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
+        with timing_check(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
             (one if lock._shared_session._server[-1] == one.port else two).hold()
             for _ in range(20):  # for longer than the session that was granted
                 pool.submit(lock.locked)  # kazoo sends no ping while there are requests
@@ -69,7 +69,7 @@ def test_hundreds_of_calls_end_in_an_outage(server):
             calls = [pool.submit(lock.acquire) for _ in range(350)]
             assert all(isinstance(call.exception(10), NodesUnavailable) for call in calls)
         finally:
-            proxy.heal()
+            proxy.clear_faults()
         eventually(lambda: lock.acquire(True, 10))
         zookeeper.close()
 
@@ -98,7 +98,7 @@ def test_locks_work_within_two_seconds_after_a_long_outage(server, monkeypatch):
         proxy.reset_connections()
         eventually(lambda: len(failures) >= 15)  # the pauses have grown to their limit, and one begins
         proxy.accept()
-        with check_of_time():
+        with timing_check():
             assert lock.acquire(blocking_timeout=2)
         zookeeper.close()
 

@@ -7,7 +7,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 import redbolt.zookeeper
 from redbolt import LockLost
-from tests.support.actors import WAYS
+from tests.support.actors import APIS
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.zookeeper import ZooKeepers, require
@@ -34,18 +34,18 @@ def held(holder, locks):
 @pytest.mark.parametrize("mode", ["follower", "leader"])
 def test_a_server_that_is_cut_off_keeps_no_lock_valid(mode):
     require()
-    with ZooKeepers(3, cuttable=True) as servers, ExitStack() as stack:
+    with ZooKeepers(3, partitionable=True) as servers, ExitStack() as stack:
         stack.callback(redbolt.zookeeper.close)
-        stack.callback(servers.heal)
+        stack.callback(servers.clear_faults)
         eventually(lambda: all(servers.modes()), 30)
         near = servers.modes().index(mode)
-        groups = [stack.enter_context(closing(People(api, servers.url_of(near)))) for api in WAYS]
+        groups = [stack.enter_context(closing(People(api, servers.url_of(near)))) for api in APIS]
         holders = [hold_each_type(people) for people in groups]
         own = redbolt.zookeeper.Lock(servers.url_of(near), "job", SESSION)
         assert own.acquire()
         assert not own.lost.wait(SESSION)
         assert all(all(held(*one)) for one in holders)
-        servers.cut_off(near)
+        servers.isolate(near)
         if mode == "follower":
             rival = redbolt.zookeeper.Lock(servers.url_of(*{0, 1, 2} - {near}), "job", SESSION)
             assert rival.acquire(blocking_timeout=20 * SLACK)

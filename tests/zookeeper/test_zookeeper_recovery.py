@@ -14,7 +14,7 @@ from redbolt import NodesUnavailable, zookeeper
 from redbolt._sessions.backend import Unavailable
 from redbolt._zookeeper.session import Session
 from tests.support.clients import eventually
-from tests.support.event_loops import run, soon
+from tests.support.event_loops import eventually_async, run
 from tests.support.middlebox import Middlebox
 from tests.support.zookeeper import ZooKeepers, require
 
@@ -131,7 +131,7 @@ def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monke
         async with redbolt.asyncio.zookeeper.Lock(box.url, "order", SESSION):
             running = asyncio.gather(*(one() for one in jobs))
             try:
-                await soon(lambda: len(waiting) == len(jobs))
+                await eventually_async(lambda: len(waiting) == len(jobs))
             except BaseException:
                 is_back.set()
                 raise

@@ -7,7 +7,7 @@ import redbolt.zookeeper
 from redbolt import ReleaseUnconfirmed
 from redbolt._sessions.backend import Unavailable
 from redbolt._zookeeper.session import Session
-from tests.support.lock_uses import pass_through
+from tests.support.lock_uses import enter_and_exit
 
 pytestmark = pytest.mark.peers
 
@@ -33,7 +33,7 @@ def lose_next_reply(monkeypatch, meanwhile):
 
 
 def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
-    pass_through(new_lock())
+    enter_and_exit(new_lock())
     with new_lock() as lock:
         lose_next_reply(monkeypatch, lambda: None)
     assert not lock.locked()
@@ -41,4 +41,4 @@ def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
 
 def test_it_is_unconfirmed_if_another_holder_has_come_and_gone(new_lock, monkeypatch):
     with pytest.raises(ReleaseUnconfirmed, match="may have been lost"), new_lock():
-        lose_next_reply(monkeypatch, lambda: pass_through(new_lock()))
+        lose_next_reply(monkeypatch, lambda: enter_and_exit(new_lock()))

@@ -13,15 +13,21 @@ from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
 from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, UNANSWERED, VALIDITY, Clock
 from tests.support.clients import raw
-from tests.support.event_loops import soon, this_task, turns
-from tests.support.tasks import Cut, Tasks, all_answered, delete, in_tasks
-from tests.support.waiters import nothing_left
-from tests.support.waiting import NAME
+from tests.support.deployments import NAME
+from tests.support.event_loops import eventually_async, run_loop_iterations, this_task
+from tests.support.tasks import (
+    AsyncDeployment,
+    ProxiedAsyncDeployment,
+    delete_lock_key,
+    in_tasks,
+    wait_for_all_nodes,
+)
+from tests.support.waiters import assert_no_keys_left
 
 
 @pytest.fixture
-def proxied(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut("RedLock", engine_kind, list(valkeys)) as made:
+def proxied(engine_kind: str, valkeys: LocalNodes) -> Iterator[ProxiedAsyncDeployment]:
+    with ProxiedAsyncDeployment("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -40,14 +46,14 @@ async def wait_forever() -> None:
 
 
 @in_tasks
-async def test_guard_on_an_already_held_lock_leaves_it_held(for_tasks: Tasks) -> None:
-    lock = for_tasks.lock()
+async def test_guard_on_an_already_held_lock_leaves_it_held(async_deployment: AsyncDeployment) -> None:
+    lock = async_deployment.lock()
     async with lock:
         async with lock.guard() as lease:
             assert lease is lock.lease
             assert lock.held
             assert any(task.get_name() == "redbolt-guard" for task in asyncio.all_tasks())
-        await turns()
+        await run_loop_iterations()
         assert not any(task.get_name() == "redbolt-guard" for task in asyncio.all_tasks())
         assert lock.held
         assert await lock.owned()
@@ -55,19 +61,19 @@ async def test_guard_on_an_already_held_lock_leaves_it_held(for_tasks: Tasks) ->
             async with lock.guard():
                 1 / 0
         assert lock.held
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 @in_tasks
 async def test_guard_raises_on_entry_if_the_lock_is_taken_or_lost_or_the_guard_is_reused(
-    plain: Tasks, clock: Clock
+    plain_deployment: AsyncDeployment, clock: Clock
 ) -> None:
-    lock = plain.lock(blocking=False)
-    plain.take()
+    lock = plain_deployment.lock(blocking=False)
+    plain_deployment.take()
     with pytest.raises(LockTimeout, match="held by somebody else"):
         async with lock.guard():
             raise AssertionError("the lock is taken")
-    plain.free()
+    plain_deployment.free()
     guard = lock.guard()
     async with guard:
         with pytest.raises(RuntimeError, match="used once"):
@@ -87,11 +93,11 @@ async def test_guard_raises_on_entry_if_the_lock_is_taken_or_lost_or_the_guard_i
 LOSS_REASONS = {"deleted": GONE, "ran out": RAN_OUT}
 
 
-async def lose_lease(for_tasks: Tasks, mode: str, clock: Clock) -> None:
+async def lose_lease(async_deployment: AsyncDeployment, mode: str, clock: Clock) -> None:
     """Cause the loss of a lease, by deleting its key or letting it expire."""
-    await turns()
+    await run_loop_iterations()
     if mode == "deleted":
-        await delete(for_tasks)
+        await delete_lock_key(async_deployment)
         clock(RENEWAL_DUE)
     else:
         clock(30)
@@ -105,16 +111,16 @@ def timeout_for(mode: str) -> float | None:
 @pytest.mark.parametrize("mode", LOSS_REASONS)
 @in_tasks
 async def test_the_body_is_cancelled_when_the_lease_is_lost(
-    for_tasks: Tasks, clock: Clock, mode: str, held: bool, loop_kind: str
+    async_deployment: AsyncDeployment, clock: Clock, mode: str, held: bool, loop_kind: str
 ) -> None:
-    lock = for_tasks.lock(timeout=timeout_for(mode))
+    lock = async_deployment.lock(timeout=timeout_for(mode))
     if held:
         await lock.acquire()
     seen: list[str] = []
     with pytest.raises(LockLost, match=f"was lost while its block ran: {LOSS_REASONS[mode]}") as caught:
         async with lock.guard():
-            await all_answered(lock)
-            losing = asyncio.create_task(lose_lease(for_tasks, mode, clock))
+            await wait_for_all_nodes(lock)
+            losing = asyncio.create_task(lose_lease(async_deployment, mode, clock))
             try:
                 await wait_forever()
             except CancelledError:
@@ -126,25 +132,25 @@ async def test_the_body_is_cancelled_when_the_lease_is_lost(
     await assert_no_pending_cancel()
     await losing
     if held:
-        await delete(for_tasks)
+        await delete_lock_key(async_deployment)
         with pytest.raises(LockLost):
             await lock.release()
     assert lock.lease is None
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @pytest.mark.parametrize("body_outcome", ["returns", "raises"])
 @in_tasks
 async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
-    plain: Tasks, clock: Clock, body_outcome: str, held: bool, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, body_outcome: str, held: bool, loop_kind: str
 ) -> None:
-    lock = plain.lock(timeout=None)
+    lock = plain_deployment.lock(timeout=None)
     if held:
         await lock.acquire()
     with pytest.raises(LockLost if body_outcome == "returns" else KeyError) as caught:
         async with lock.guard():
-            losing = asyncio.create_task(lose_lease(plain, "deleted", clock))
+            losing = asyncio.create_task(lose_lease(plain_deployment, "deleted", clock))
             try:
                 await wait_forever()
             except CancelledError:
@@ -162,10 +168,10 @@ async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
 async def test_guard_raises_lock_lost_if_the_lease_expires_just_before_the_block_ends(
-    for_tasks: Tasks, clock: Clock, held: bool
+    async_deployment: AsyncDeployment, clock: Clock, held: bool
 ) -> None:
     """The body ends before it can be cancelled."""
-    lock = for_tasks.lock(timeout=30)
+    lock = async_deployment.lock(timeout=30)
     if held:
         await lock.acquire()
     with pytest.raises(LockLost, match=f"was lost while its block ran: {RAN_OUT}"):
@@ -173,14 +179,16 @@ async def test_guard_raises_lock_lost_if_the_lease_expires_just_before_the_block
             await asyncio.sleep(0)
             clock(30)
     await assert_no_pending_cancel()
-    await delete(for_tasks)
+    await delete_lock_key(async_deployment)
 
 
 @in_tasks
-async def test_guard_does_not_cancel_after_the_lease_is_extended(for_tasks: Tasks, clock: Clock) -> None:
-    async with for_tasks.lock(timeout=10).guard(), for_tasks.lock("other", timeout=None):
+async def test_guard_does_not_cancel_after_the_lease_is_extended(
+    async_deployment: AsyncDeployment, clock: Clock
+) -> None:
+    async with async_deployment.lock(timeout=10).guard(), async_deployment.lock("other", timeout=None):
         pass
-    lock = for_tasks.lock(timeout=10)
+    lock = async_deployment.lock(timeout=10)
     async with lock.guard():
         await lock.extend(30, replace_ttl=True)
         clock(12)
@@ -190,14 +198,16 @@ async def test_guard_does_not_cancel_after_the_lease_is_extended(for_tasks: Task
 
 
 @in_tasks
-async def test_guard_raises_lock_lost_if_the_servers_become_unreachable(proxied: Cut, clock: Clock) -> None:
+async def test_guard_raises_lock_lost_if_the_servers_become_unreachable(
+    proxied: ProxiedAsyncDeployment, clock: Clock
+) -> None:
     """The error names the cause. The guard does not wait for a release that cannot be confirmed."""
     lock = proxied.lock(timeout=None)
 
     async def cause_outage(lease: Lease) -> None:
-        proxied.cut()
+        proxied.disconnect()
         clock(RENEWAL_DUE)
-        await soon(lambda: lease.renewal is not None and lease.renewal.failed)
+        await eventually_async(lambda: lease.renewal is not None and lease.renewal.failed)
         clock(VALIDITY - 1.5 - RENEWAL_DUE)
 
     with pytest.raises(LockLost, match=UNANSWERED):
@@ -206,7 +216,7 @@ async def test_guard_raises_lock_lost_if_the_servers_become_unreachable(proxied:
             await wait_forever()
     await fault_task
     await assert_no_pending_cancel()
-    proxied.heal()
+    proxied.clear_faults()
 
 
 # ---- guards and external cancellation ----
@@ -215,10 +225,10 @@ async def test_guard_raises_lock_lost_if_the_servers_become_unreachable(proxied:
 @pytest.mark.parametrize("held", [False, True], ids=["taken", "held before"])
 @in_tasks
 async def test_external_cancellation_takes_precedence_over_lock_lost(
-    plain: Tasks, clock: Clock, held: bool, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, held: bool, loop_kind: str
 ) -> None:
     """A cancellation that comes before the end of the block takes precedence over the loss."""
-    lock = plain.lock(timeout=30)
+    lock = plain_deployment.lock(timeout=30)
     outcomes: set[str] = set()
 
     async def work(order: list[str], inside: asyncio.Event) -> None:
@@ -240,11 +250,11 @@ async def test_external_cancellation_takes_precedence_over_lock_lost(
         inside = asyncio.Event()
         task = asyncio.create_task(work(order, inside))
         await inside.wait()
-        await turns()
+        await run_loop_iterations()
         clock(30)
-        await turns(after)
+        await run_loop_iterations(after)
         if after == 11:
-            await soon(lambda order=order: order)  # type: ignore[misc]
+            await eventually_async(lambda order=order: order)  # type: ignore[misc]
         before = order[:]
         task.cancel()
         with pytest.raises(CancelledError):
@@ -253,16 +263,16 @@ async def test_external_cancellation_takes_precedence_over_lock_lost(
         assert task.cancelling() == 1
         assert order == (before or ["cancelled"]), f"after {after} turns"
         outcomes.update(order)
-        await delete(plain)
+        await delete_lock_key(plain_deployment)
     assert outcomes == {"lost", "cancelled"}
 
 
 @pytest.mark.parametrize("first", ["guard", "others"])
 @in_tasks
 async def test_external_cancel_propagates_if_the_guard_cancels_in_the_same_iteration(
-    plain: Tasks, clock: Clock, first: str, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, first: str, loop_kind: str
 ) -> None:
-    lock = plain.lock(timeout=30)
+    lock = plain_deployment.lock(timeout=30)
     guard = lock.guard()
     guard_cancelled: list[bool] = []
 
@@ -293,21 +303,21 @@ async def test_external_cancel_propagates_if_the_guard_cancels_in_the_same_itera
     assert guard_cancelled == [True]
     assert task.cancelled()
     assert task.cancelling() == 1, "that of the others; its own is taken back"
-    nothing_left(plain.servers)
+    assert_no_keys_left(plain_deployment.servers)
 
 
 @pytest.mark.parametrize("lost", ["outer", "inner", "both"])
 @in_tasks
 async def test_nested_guards_raise_lock_lost_for_the_lock_that_was_lost(
-    plain: Tasks, clock: Clock, lost: str, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, lost: str, loop_kind: str
 ) -> None:
-    outer, inner = plain.lock("outer", timeout=None), plain.lock("inner", timeout=None)
+    outer, inner = plain_deployment.lock("outer", timeout=None), plain_deployment.lock("inner", timeout=None)
 
     async def delete_keys() -> None:
-        await turns()
+        await run_loop_iterations()
         for name in ("outer", "inner"):
             if lost in (name, "both"):
-                raw(plain.servers[0], "DEL", name)
+                raw(plain_deployment.servers[0], "DEL", name)
         clock(RENEWAL_DUE)
 
     fault_task: asyncio.Task[None] | None = None
@@ -324,15 +334,15 @@ async def test_nested_guards_raise_lock_lost_for_the_lock_that_was_lost(
     assert inner.lease is None or lost == "both"  # the other loss may have cancelled its release
     assert fault_task is not None
     await fault_task
-    nothing_left(plain.servers)
+    assert_no_keys_left(plain_deployment.servers)
 
 
 @in_tasks
 async def test_guard_around_a_task_group_cancels_all_its_tasks(
-    plain: Tasks, clock: Clock, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, loop_kind: str
 ) -> None:
     """All tasks of the group are cancelled."""
-    lock, ended = plain.lock(timeout=None), []
+    lock, ended = plain_deployment.lock(timeout=None), []
 
     async def child() -> None:
         try:
@@ -344,7 +354,7 @@ async def test_guard_around_a_task_group_cancels_all_its_tasks(
     with pytest.raises(LockLost, match=GONE):
         async with lock.guard(), asyncio.TaskGroup() as group:
             children = [group.create_task(child()) for _ in range(3)]
-            losing = asyncio.create_task(lose_lease(plain, "deleted", clock))
+            losing = asyncio.create_task(lose_lease(plain_deployment, "deleted", clock))
     assert ended == ["cancelled"] * 3
     assert all(one.cancelled() for one in children)
     await assert_no_pending_cancel()
@@ -353,13 +363,13 @@ async def test_guard_around_a_task_group_cancels_all_its_tasks(
 
 @in_tasks
 async def test_lock_lost_in_a_guarded_child_task_fails_the_task_group(
-    plain: Tasks, clock: Clock, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, loop_kind: str
 ) -> None:
     """A loss in one task makes the group fail."""
     ended: list[str] = []
 
     async def work() -> None:
-        async with plain.lock(timeout=None).guard():
+        async with plain_deployment.lock(timeout=None).guard():
             inside.set()
             await wait_forever()
 
@@ -376,7 +386,7 @@ async def test_lock_lost_in_a_guarded_child_task_fails_the_task_group(
             group.create_task(work())
             group.create_task(sibling())
             await inside.wait()
-            await lose_lease(plain, "deleted", clock)
+            await lose_lease(plain_deployment, "deleted", clock)
             await wait_forever()
     (error,) = caught.value.exceptions
     assert isinstance(error, LockLost)
@@ -390,25 +400,25 @@ async def test_lock_lost_in_a_guarded_child_task_fails_the_task_group(
             raise KeyError
     assert [type(one) for one in caught.value.exceptions] == [KeyError]
     assert guarded.cancelled()
-    nothing_left(plain.servers)
+    assert_no_keys_left(plain_deployment.servers)
 
 
 @pytest.mark.parametrize("cause", ["lost", "time", "both"])
 @pytest.mark.parametrize("outside", [True, False], ids=["around", "inside"])
 @in_tasks
 async def test_guard_nested_with_asyncio_timeout_raises_the_error_of_whichever_fires(
-    plain: Tasks, clock: Clock, cause: str, outside: bool, loop_kind: str
+    plain_deployment: AsyncDeployment, clock: Clock, cause: str, outside: bool, loop_kind: str
 ) -> None:
     """If the guard and the timeout both cancel the block, the outer one raises its error."""
-    lock = plain.lock(timeout=30)
+    lock = plain_deployment.lock(timeout=30)
     timeout_scope = asyncio.timeout(None)
     loop = asyncio.get_running_loop()
 
     async def trigger() -> None:
-        await turns()
+        await run_loop_iterations()
         if cause != "lost":
             timeout_scope.reschedule(loop.time())
-            await turns(2)  # so that both fire at about the same time, before the task runs
+            await run_loop_iterations(2)  # so that both fire at about the same time, before the task runs
         if cause != "time":
             clock(30)
 
@@ -427,22 +437,24 @@ async def test_guard_nested_with_asyncio_timeout_raises_the_error_of_whichever_f
         else:
             async with lock.guard(), timeout_scope:
                 await body()
-    await soon(lambda: order)
+    await eventually_async(lambda: order)
     await assert_no_pending_cancel()
-    await delete(plain)
+    await delete_lock_key(plain_deployment)
 
 
 @in_tasks
-async def test_guard_raises_lock_not_owned_if_its_body_releases_the_lock(plain: Tasks) -> None:
+async def test_guard_raises_lock_not_owned_if_its_body_releases_the_lock(
+    plain_deployment: AsyncDeployment,
+) -> None:
     """A release is not a loss. The end of the block reports that there is nothing to release."""
-    lock = plain.lock(timeout=None)
+    lock = plain_deployment.lock(timeout=None)
     with pytest.raises(LockNotOwned) as caught:
         async with lock.guard():
             await lock.release()
             await asyncio.sleep(0.01)
     assert not isinstance(caught.value, LockLost)
     await assert_no_pending_cancel()
-    nothing_left(plain.servers)
+    assert_no_keys_left(plain_deployment.servers)
 
 
 def test_guard_outside_a_task_raises_runtime_error(engine_kind: str, valkeys: LocalNodes) -> None:

@@ -11,10 +11,10 @@ import pytest
 
 from redbolt import Lease, LockLost
 from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, Clock
-from tests.support.event_loops import soon, turns
-from tests.support.renewing import age, count, lease_of, lives, once_more
-from tests.support.tasks import Tasks, all_answered, delete, in_tasks
-from tests.support.waiting import NAME
+from tests.support.deployments import NAME
+from tests.support.event_loops import eventually_async, run_loop_iterations
+from tests.support.renewed_locks import key_ttls_ms, lease_of, renewal_count, shorten_ttl, wait_for_renewal
+from tests.support.tasks import AsyncDeployment, delete_lock_key, in_tasks, wait_for_all_nodes
 
 # ---- renewal, and its end ----
 
@@ -22,14 +22,14 @@ from tests.support.waiting import NAME
 @pytest.mark.parametrize("keeps_task", [True, False], ids=["kept", "forgotten"])
 @in_tasks
 async def test_renewal_stops_when_the_holding_task_ends(
-    for_tasks: Tasks, clock: Clock, keeps_task: bool, loop_kind: str
+    async_deployment: AsyncDeployment, clock: Clock, keeps_task: bool, loop_kind: str
 ) -> None:
     """Renewal stops even if the finished task and the lock object are still referenced."""
-    lock = for_tasks.lock(timeout=None)
+    lock = async_deployment.lock(timeout=None)
 
     async def work() -> Lease:
         await lock.acquire()
-        await all_answered(lock)
+        await wait_for_all_nodes(lock)
         return lease_of(lock)
 
     tasks = [asyncio.create_task(work())]
@@ -37,14 +37,14 @@ async def test_renewal_stops_when_the_holding_task_ends(
     if not keeps_task:
         tasks.clear()
         gc.collect()
-    await turns()
-    age(for_tasks)
-    async with for_tasks.lock("witness", timeout=None) as witness:
+    await run_loop_iterations()
+    shorten_ttl(async_deployment)
+    async with async_deployment.lock("witness", timeout=None) as witness:
         for number in (1, 2):
             clock(RENEWAL_DUE)
-            await asyncio.to_thread(once_more, lease_of(witness), number)
-    assert count(lease) == 0
-    assert max(lives(for_tasks)) <= 12_000
+            await asyncio.to_thread(wait_for_renewal, lease_of(witness), number)
+    assert renewal_count(lease) == 0
+    assert max(key_ttls_ms(async_deployment)) <= 12_000
     assert lock.lease is None
 
 
@@ -70,7 +70,7 @@ class LossRecorder:
 
     async def single_call(self) -> tuple[Lease, str]:
         """Wait for the call, and check that it is the only one."""
-        await soon(lambda: self.calls, what="on_lost is called")
+        await eventually_async(lambda: self.calls, what="on_lost is called")
         await asyncio.sleep(0.02)
         assert len(self.calls) == 1
         assert self.threads == [threading.get_ident()]
@@ -81,20 +81,22 @@ class LossRecorder:
 @pytest.mark.parametrize("mode", ["deleted", "ran out"])
 @in_tasks
 async def test_on_lost_is_called_once_in_the_event_loop(
-    for_tasks: Tasks, clock: Clock, callback_kind: str, mode: str, loop_kind: str
+    async_deployment: AsyncDeployment, clock: Clock, callback_kind: str, mode: str, loop_kind: str
 ) -> None:
     recorder = LossRecorder()
-    lock = for_tasks.lock(timeout=None if mode == "deleted" else 30, on_lost=getattr(recorder, callback_kind))
+    lock = async_deployment.lock(
+        timeout=None if mode == "deleted" else 30, on_lost=getattr(recorder, callback_kind)
+    )
     await lock.acquire()
     lease = lease_of(lock)
     if mode == "deleted":
-        await delete(for_tasks)
+        await delete_lock_key(async_deployment)
         clock(RENEWAL_DUE)
     else:
         clock(30)
     assert await recorder.single_call() == (lease, GONE if mode == "deleted" else RAN_OUT)
     assert not lock.held
-    await delete(for_tasks)
+    await delete_lock_key(async_deployment)
     with pytest.raises(LockLost):
         await lock.release()
     async with lock:
@@ -105,7 +107,11 @@ async def test_on_lost_is_called_once_in_the_event_loop(
 @pytest.mark.parametrize("callback_kind", ["function", "coroutine function"])
 @in_tasks
 async def test_exception_in_on_lost_is_logged(
-    plain: Tasks, clock: Clock, caplog: pytest.LogCaptureFixture, callback_kind: str, loop_kind: str
+    plain_deployment: AsyncDeployment,
+    clock: Clock,
+    caplog: pytest.LogCaptureFixture,
+    callback_kind: str,
+    loop_kind: str,
 ) -> None:
     """The exception does not reach the exception handler of the loop."""
 
@@ -116,11 +122,13 @@ async def test_exception_in_on_lost_is_logged(
         await asyncio.sleep(0)
         raise ZeroDivisionError(reason)
 
-    lock = plain.lock(timeout=None, on_lost=fails if callback_kind == "function" else fails_async)
+    lock = plain_deployment.lock(timeout=None, on_lost=fails if callback_kind == "function" else fails_async)
     await lock.acquire()
-    await delete(plain)
+    await delete_lock_key(plain_deployment)
     clock(RENEWAL_DUE)
-    await soon(lambda: [log_record for log_record in caplog.records if log_record.name == "redbolt"])
+    await eventually_async(
+        lambda: [log_record for log_record in caplog.records if log_record.name == "redbolt"]
+    )
     await asyncio.sleep(0.02)
     (record,) = [log_record for log_record in caplog.records if log_record.name == "redbolt"]
     assert record.levelno == logging.ERROR

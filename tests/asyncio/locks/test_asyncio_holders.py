@@ -15,22 +15,31 @@ from redbolt import (
 from redbolt.asyncio import ReentrantLock
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
-from tests.support.event_loops import run, turns
-from tests.support.renewing import lease_of
-from tests.support.tasks import LIMIT, Cut, Tasks, in_tasks, otherwise, refused
-from tests.support.waiters import nothing_left
-from tests.support.waiting import NAME
+from tests.support.deployments import NAME
+from tests.support.event_loops import run, run_loop_iterations
+from tests.support.renewed_locks import lease_of
+from tests.support.tasks import (
+    NODE_TIMEOUT,
+    AsyncDeployment,
+    ProxiedAsyncDeployment,
+    in_tasks,
+    is_refused_to_other_task,
+    run_in_other_task,
+)
+from tests.support.waiters import assert_no_keys_left
 
 # ---- which task holds the lock ----
 
 
 @in_tasks
-async def test_the_lock_belongs_to_the_task_that_calls_acquire(for_tasks: Tasks, loop_kind: str) -> None:
+async def test_the_lock_belongs_to_the_task_that_calls_acquire(
+    async_deployment: AsyncDeployment, loop_kind: str
+) -> None:
     """The task that creates the coroutine is the holder, even if another task runs it."""
-    lock = for_tasks.lock()
+    lock = async_deployment.lock()
 
     async def by_timeout() -> bool:
-        async with asyncio.timeout(LIMIT):
+        async with asyncio.timeout(NODE_TIMEOUT):
             return await lock.acquire()
 
     async def by_group() -> bool:
@@ -39,7 +48,7 @@ async def test_the_lock_belongs_to_the_task_that_calls_acquire(for_tasks: Tasks,
         return task.result()
 
     for acquires in (
-        lambda: asyncio.wait_for(lock.acquire(), LIMIT),
+        lambda: asyncio.wait_for(lock.acquire(), NODE_TIMEOUT),
         lambda: asyncio.create_task(lock.acquire()),
         lambda: asyncio.shield(lock.acquire()),
         lambda: asyncio.gather(lock.acquire()),
@@ -49,24 +58,24 @@ async def test_the_lock_belongs_to_the_task_that_calls_acquire(for_tasks: Tasks,
         assert await acquires() in (True, [True])
         assert lock.held
         assert await asyncio.create_task(lock.owned())
-        assert await asyncio.wait_for(lock.extend(3), LIMIT)
-        assert await asyncio.wait_for(lock.reacquire(), LIMIT)
-        assert await refused(lock)
-        await asyncio.wait_for(lock.release(), LIMIT)
+        assert await asyncio.wait_for(lock.extend(3), NODE_TIMEOUT)
+        assert await asyncio.wait_for(lock.reacquire(), NODE_TIMEOUT)
+        assert await is_refused_to_other_task(lock)
+        await asyncio.wait_for(lock.release(), NODE_TIMEOUT)
         assert not lock.held
     acquiring = lock.acquire()
-    assert await otherwise(lambda: acquiring)
+    assert await run_in_other_task(lambda: acquiring)
     assert lock.held
     releasing = lock.release()
-    await otherwise(lambda: releasing)
-    nothing_left(for_tasks.servers)
+    await run_in_other_task(lambda: releasing)
+    assert_no_keys_left(async_deployment.servers)
 
 
 @in_tasks
 async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits_it(
-    for_tasks: Tasks,
+    async_deployment: AsyncDeployment,
 ) -> None:
-    lock = for_tasks.lock()
+    lock = async_deployment.lock()
     loop = asyncio.get_running_loop()
     calls: list[Any] = []
 
@@ -78,11 +87,11 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
             lock.adopt(lease)
         calls.extend([lock.acquire(), lock.owned(), lock.extend(5), lock.release(), lock.release()])
 
-    other = for_tasks.lock("other")
+    other = async_deployment.lock("other")
     await other.acquire()
     lease = lease_of(other)
     loop.call_soon(call)
-    await turns()
+    await run_loop_iterations()
     acquiring, owning, extending, releasing, again = calls
     with pytest.raises(LockNotOwned):
         await again
@@ -93,11 +102,13 @@ async def test_a_call_created_in_a_loop_callback_belongs_to_the_task_that_awaits
     await releasing
     assert not lock.held
     await other.release()
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
-def test_coroutines_can_be_created_but_not_run_outside_a_loop(for_tasks: Tasks, loop_kind: str) -> None:
-    lock = for_tasks.lock()
+def test_coroutines_can_be_created_but_not_run_outside_a_loop(
+    async_deployment: AsyncDeployment, loop_kind: str
+) -> None:
+    lock = async_deployment.lock()
     assert (lock.lease, lock.held) == (None, False)
     for make in (lock.acquire, lock.release, lock.owned, lambda: lock.extend(1), lock.locked):
         calling = make()
@@ -112,13 +123,15 @@ def test_coroutines_can_be_created_but_not_run_outside_a_loop(for_tasks: Tasks, 
         await redbolt.asyncio.close()
 
     run(main, loop_kind)
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 @in_tasks
-async def test_tasks_and_threads_exclude_one_another(for_tasks: Tasks, loop_kind: str) -> None:
+async def test_tasks_and_threads_exclude_one_another(
+    async_deployment: AsyncDeployment, loop_kind: str
+) -> None:
     """A task and a sync caller exclude each other even within one thread."""
-    async_lock, sync_lock = for_tasks.lock(), for_tasks.thread_lock()
+    async_lock, sync_lock = async_deployment.lock(), async_deployment.thread_lock()
     await async_lock.acquire()
     assert not sync_lock.acquire(blocking=False)
     assert not await asyncio.to_thread(sync_lock.acquire, blocking=False)
@@ -126,12 +139,12 @@ async def test_tasks_and_threads_exclude_one_another(for_tasks: Tasks, loop_kind
         sync_lock.release()
     await async_lock.release()
     assert sync_lock.acquire(blocking=False)
-    assert await refused(async_lock)
+    assert await is_refused_to_other_task(async_lock)
     assert not await async_lock.acquire(blocking=False)
     with pytest.raises(LockNotOwned):
         await async_lock.release()
     sync_lock.release()
-    nothing_left(for_tasks.servers)
+    assert_no_keys_left(async_deployment.servers)
 
 
 # ---- reentrant ----
@@ -139,11 +152,11 @@ async def test_tasks_and_threads_exclude_one_another(for_tasks: Tasks, loop_kind
 
 @in_tasks
 async def test_a_nested_acquire_that_another_task_runs_counts_for_its_caller(
-    reentrant: Tasks, loop_kind: str
+    reentrant_deployment: AsyncDeployment, loop_kind: str
 ) -> None:
-    async with reentrant.lock() as lock:
+    async with reentrant_deployment.lock() as lock:
         assert await asyncio.create_task(lock.acquire())
-        assert raw(reentrant.servers[0], "HGETALL", NAME) == {lease_of(lock).token: b"2"}
+        assert raw(reentrant_deployment.servers[0], "HGETALL", NAME) == {lease_of(lock).token: b"2"}
         await lock.release()
 
 
@@ -151,9 +164,9 @@ async def test_a_nested_acquire_that_another_task_runs_counts_for_its_caller(
 async def test_force_unlock_raises_if_the_servers_are_unreachable(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
-    with Cut("ReentrantLock", engine_kind, list(valkeys)) as proxied:
+    with ProxiedAsyncDeployment("ReentrantLock", engine_kind, list(valkeys)) as proxied:
         lock = proxied.lock()
         assert isinstance(lock, ReentrantLock)
-        proxied.cut()
+        proxied.disconnect()
         with pytest.raises(NodesUnavailable, match="cannot free"):
             await lock.force_unlock()

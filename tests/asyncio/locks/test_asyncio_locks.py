@@ -17,28 +17,30 @@ from redbolt import (
 )
 from redbolt.asyncio import Lock, Locker, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import PATIENT, SLACK, raw
-from tests.support.event_loops import soon, turns
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, raw
+from tests.support.deployments import LOCK_TYPES, NAME, command_calls
+from tests.support.event_loops import eventually_async, run_loop_iterations
 from tests.support.monitor import Monitor
-from tests.support.tasks import LIMIT, AnyLock, Cut, Tasks, in_tasks
-from tests.support.time_checks import Late, check_of_time
-from tests.support.waiters import nothing_left
-from tests.support.waiting import LOCK_TYPES, NAME, calls
+from tests.support.tasks import NODE_TIMEOUT, AnyLock, AsyncDeployment, ProxiedAsyncDeployment, in_tasks
+from tests.support.timing_checks import TimingFailure, timing_check
+from tests.support.waiters import assert_no_keys_left
 
 
 @pytest.fixture(params=LOCK_TYPES)
-def proxied(request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
+def proxied(
+    request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes
+) -> Iterator[ProxiedAsyncDeployment]:
     """The servers of a lock, for each API class, which can be disconnected."""
-    with Cut(request.param, engine_kind, list(valkeys)) as made:
+    with ProxiedAsyncDeployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
 
 @in_tasks
 async def test_locks_accept_a_redis_py_asyncio_client(engine_kind: str, valkey: LocalNode) -> None:
-    client = redis.asyncio.Redis.from_url(valkey.url, socket_timeout=LIMIT)
+    client = redis.asyncio.Redis.from_url(valkey.url, socket_timeout=NODE_TIMEOUT)
     async with (
         Lock(client, NAME, 10, engine=engine_kind),
-        RedLock([client], "other", 10, engine=engine_kind, node_timeout=PATIENT),
+        RedLock([client], "other", 10, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT),
     ):
         assert sorted(raw(valkey, "KEYS", "*")) == [NAME.encode(), b"other"]
     assert await Locker(client, engine=engine_kind).acquire("third") is not None
@@ -51,11 +53,11 @@ async def test_locks_accept_a_redis_py_asyncio_client(engine_kind: str, valkey: 
 @pytest.mark.slow
 @in_tasks
 async def test_calls_raise_while_the_nodes_are_unreachable_and_release_can_be_retried(
-    proxied: Cut, loop_kind: str
+    proxied: ProxiedAsyncDeployment, loop_kind: str
 ) -> None:
     lock, other = proxied.lock(), proxied.lock("other")
     await lock.acquire()
-    proxied.cut()
+    proxied.disconnect()
     addresses = {redbolt.Node.from_url(url).address for url in proxied.urls}
     for call in (
         lambda: other.acquire(blocking=False),
@@ -73,9 +75,9 @@ async def test_calls_raise_while_the_nodes_are_unreachable_and_release_can_be_re
     with pytest.raises(ReleaseUnconfirmed, match="it can be tried again"):
         await lock.release()
     assert not lock.held
-    proxied.heal()
+    proxied.clear_faults()
     await _retry_release(lock)
-    nothing_left(proxied.servers)
+    assert_no_keys_left(proxied.servers)
 
 
 async def _retry_release(lock: AnyLock) -> None:
@@ -92,7 +94,7 @@ async def _retry_release(lock: AnyLock) -> None:
         if await try_release():
             return
         await asyncio.sleep(0.02)
-    raise Late("the release is not confirmed")
+    raise TimingFailure("the release is not confirmed")
 
 
 @pytest.mark.slow
@@ -102,45 +104,45 @@ async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, val
     """The background undo is already in flight, and the release does not time out waiting for its reply."""
     took = []
     for _ in range(3):
-        with Cut("Lock", engine_kind, list(valkeys)) as proxied:
+        with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as proxied:
             lock = proxied.lock()
             await lock.acquire()
-            proxied.cut()
+            proxied.disconnect()
             with pytest.raises(NodesUnavailable):
                 await lock.owned()
             with pytest.raises(ReleaseUnconfirmed):
                 await lock.release()
-            proxied.heal()
+            proxied.clear_faults()
             await asyncio.sleep(0.02)
             started = time.monotonic()
             await _retry_release(lock)
             took.append(time.monotonic() - started)
-    with check_of_time():
+    with timing_check():
         assert min(took) < 0.5 * SLACK
 
 
 @pytest.mark.timing
 @in_tasks
 async def test_release_raises_release_unconfirmed_when_the_node_timeout_expires(
-    proxied: Cut, clock: Callable[[float], None]
+    proxied: ProxiedAsyncDeployment, clock: Callable[[float], None]
 ) -> None:
     """The node timeout follows the clock of the library."""
     lock = proxied.lock(timeout=60)
     await lock.acquire()
     proxied.hold()
     releasing = asyncio.create_task(lock.release())
-    await turns()
+    await run_loop_iterations()
     started = time.monotonic()
-    clock(LIMIT + 1)
+    clock(NODE_TIMEOUT + 1)
     with pytest.raises(ReleaseUnconfirmed):
         await releasing
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 0.7 * SLACK, (
             "at once, and not when the loop looks at the clock anyway"
         )
-    proxied.heal()
+    proxied.clear_faults()
     await _retry_release(lock)
-    nothing_left(proxied.servers)
+    assert_no_keys_left(proxied.servers)
 
 
 @in_tasks
@@ -149,8 +151,8 @@ async def test_wrong_password_raises_setup_error(engine_kind: str, valkeys: Loca
     for lock_type in LOCK_TYPES:
         servers = list(valkeys)[: LOCK_TYPES[lock_type]]
         urls = [server.url.replace("//", "//:wrong@") for server in servers]
-        with Tasks(lock_type, engine_kind, servers, urls) as for_tasks:
-            lock = for_tasks.lock()
+        with AsyncDeployment(lock_type, engine_kind, servers, urls) as async_deployment:
+            lock = async_deployment.lock()
             for call in (lock.acquire, lock.locked):
                 with pytest.raises(SetupError, match="the server setup does not allow it"):
                     await call()
@@ -161,14 +163,14 @@ async def test_wrong_password_raises_setup_error(engine_kind: str, valkeys: Loca
 
 @in_tasks
 async def test_locker_makes_at_most_retry_times_attempts(engine_kind: str, valkey: LocalNode) -> None:
-    locker = Locker(valkey.url, node_timeout=LIMIT, engine=engine_kind)
+    locker = Locker(valkey.url, node_timeout=NODE_TIMEOUT, engine=engine_kind)
     raw(valkey, "SET", "key", "text")
     for times in (1, 3):
         with Monitor(valkey) as monitor:
             assert await locker.acquire("key", 10, retry_times=times, retry_delay=0.001) is None
             assert [argv[0] for argv in monitor.seen()].count("SET") == times
-    before = calls(valkey, "SET")
+    before = command_calls(valkey, "SET")
     acquiring = asyncio.create_task(locker.acquire("key", 10, retry_times=10_000, retry_delay=0.005))
-    await soon(lambda: calls(valkey, "SET") > before)
+    await eventually_async(lambda: command_calls(valkey, "SET") > before)
     raw(valkey, "DEL", "key")
     assert await acquiring is not None

@@ -16,14 +16,14 @@ async def call_after(event, call):
 
 @pytest.mark.parametrize("how", ["block", "acquire", "wait_for"])
 @in_tasks
-async def test_a_heartbeat_extends_the_lease_of_its_holder(for_tasks, how):
-    lock = for_tasks.lock(timeout=50)
+async def test_a_heartbeat_extends_the_lease_of_its_holder(async_deployment, how):
+    lock = async_deployment.lock(timeout=50)
     await {"block": lock.__aenter__, "acquire": lock.acquire}.get(
         how, lambda: asyncio.wait_for(lock.acquire(), 9)
     )()
 
     async def heartbeat():
-        async with for_tasks.lock("another"):  # the helper's own locks do not hide the holder's
+        async with async_deployment.lock("another"):  # the helper's own locks do not hide the holder's
             return await lock.reacquire() and await asyncio.create_task(extend())
 
     async def extend():
@@ -35,8 +35,8 @@ async def test_a_heartbeat_extends_the_lease_of_its_holder(for_tasks, how):
 
 
 @in_tasks
-async def test_helper_task_can_neither_extend_a_later_lease_nor_release(for_tasks):
-    lock, proceed = for_tasks.lock(timeout=50), asyncio.Event()
+async def test_helper_task_can_neither_extend_a_later_lease_nor_release(async_deployment):
+    lock, proceed = async_deployment.lock(timeout=50), asyncio.Event()
     tasks = [asyncio.create_task(call_after(proceed, lock.reacquire))]  # before the first lease
     async with lock:
         tasks.append(asyncio.create_task(call_after(proceed, lock.reacquire)))
@@ -49,9 +49,9 @@ async def test_helper_task_can_neither_extend_a_later_lease_nor_release(for_task
 
 
 @in_tasks
-async def test_owned_is_false_in_a_helper_task_and_suggests_thread_local_once(for_tasks, caplog):
+async def test_owned_is_false_in_a_helper_task_and_suggests_thread_local_once(async_deployment, caplog):
     warn_once.cache_clear()
-    lock, proceed = for_tasks.lock(timeout=50), asyncio.Event()
+    lock, proceed = async_deployment.lock(timeout=50), asyncio.Event()
     proceed.set()
     async with lock:
         assert await lock.owned()

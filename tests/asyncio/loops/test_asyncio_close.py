@@ -29,9 +29,9 @@ from tests.asyncio.loops.helpers import (
     start_task,
 )
 from tests.support.clients import eventually, raw
-from tests.support.event_loops import new_loop, soon
+from tests.support.deployments import stable_count
+from tests.support.event_loops import eventually_async, new_loop
 from tests.support.requests import InBackground
-from tests.support.waiting import settled
 
 # ---- close ----
 
@@ -79,7 +79,7 @@ async def waiting(urls: list[str], engine_kind: str) -> list[asyncio.Task[Any]]:
         raw(url, "SET", "name", "somebody else's", "PX", 60_000)
     tasks = [asyncio.create_task(take_and_release(urls, engine_kind)) for _ in range(2)]
     queue = make_lock(urls, engine_kind)._wait_queue
-    await soon(lambda: len(queue.waiters) == 2)
+    await eventually_async(lambda: len(queue.waiters) == 2)
     await asyncio.sleep(random.choice((0, 0, 0.01)))
     return tasks
 
@@ -131,12 +131,12 @@ def test_locks_keep_working_after_a_close_during_any_operation(
         for result in results:
             known = (NodesUnavailable, ReleaseUnconfirmed, LockLost)
             assert result is None or isinstance(result, known), repr(result)
-        await soon(lambda: not keys(urls) or (state == "extending"), what="no key is left")
+        await eventually_async(lambda: not keys(urls) or (state == "extending"), what="no key is left")
         for url in urls:
             raw(url, "DEL", "name")
         async with make_lock(urls, engine_kind):
             assert keys(urls) - {b"redbolt_queue:{name}"} == {b"name"}
-        await soon(lambda: not keys(urls), what="no key is left")
+        await eventually_async(lambda: not keys(urls), what="no key is left")
 
     before = set(queues._queues)
     for _ in range(3):
@@ -153,28 +153,30 @@ def test_close_retires_connections(
     async def use() -> None:
         async with make_lock(urls, engine_kind):
             waiter = asyncio.ensure_future(make_lock(urls, engine_kind).acquire())
-            await soon(lambda: connections(urls) > before + len(urls), what="the waiter listens")
+            await eventually_async(lambda: connections(urls) > before + len(urls), what="the waiter listens")
             waiter.cancel()
             await asyncio.wait([waiter])
         await close()
         watchdog_connections = len(urls) // 2  # for undos on nodes that were slower than the quorum
         if len(urls) == 1 and close is _async_close:
             watchdog_connections = 1  # the async close leaves the watchdog's connection open
-        await soon(lambda: connections(urls) <= before + watchdog_connections, what="they are closed")
+        await eventually_async(
+            lambda: connections(urls) <= before + watchdog_connections, what="they are closed"
+        )
         async with make_lock(urls, engine_kind):
             pass
 
     with redbolt.Lock(urls[0], "before", 10, engine=engine_kind):  # the watchdog has connections of its own
         pass
     redbolt.close()
-    before = settled(lambda: connections(urls))
+    before = stable_count(lambda: connections(urls))
     run(use(), loop_kind)
 
 
 def test_close_retires_connections_after_the_loop_has_moved_to_another_thread(engine_kind, loop_kind, valkey):
     urls = [valkey.url]
     lock = make_lock(urls, engine_kind)
-    before = settled(lambda: connections(urls))
+    before = stable_count(lambda: connections(urls))
 
     with closing(new_loop(loop_kind)) as loop:
         InBackground(lambda: loop.run_until_complete(lock.locked())).result(NODE_TIMEOUT)
@@ -269,7 +271,7 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
             node.resume()
         assert lock.lease is None
         await asyncio.sleep(0.05)
-        await soon(lambda: not keys(urls), what="no key is left")
+        await eventually_async(lambda: not keys(urls), what="no key is left")
         async with lock:
             pass
 
@@ -294,7 +296,7 @@ def test_an_abandoned_waiting_acquire_leaves_the_queue(
                 awaited._asyncio_future_blocking = False
                 awaited = call.send(None)
             next_waiter = asyncio.create_task(take_and_release(urls, engine_kind))
-            await soon(lambda: len(other._wait_queue.waiters) == 2)
+            await eventually_async(lambda: len(other._wait_queue.waiters) == 2)
             if how == "closed":
                 call.close()
             del call, awaited

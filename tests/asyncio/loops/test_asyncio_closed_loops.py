@@ -23,7 +23,7 @@ import redbolt.asyncio
 from redbolt.local import LocalNodes
 from tests.asyncio.loops.helpers import assert_no_keys_left, keys, make_lock, run, start_task
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import new_loop, soon
+from tests.support.event_loops import eventually_async, new_loop
 from tests.support.programs import expect, finish, program
 from tests.support.requests import InBackground
 
@@ -125,7 +125,7 @@ def test_closing_a_loop_removes_its_waiters_from_the_queue(
     async def state() -> None:
         for _ in range(waiters):
             await start_task(make_lock(urls, engine_kind).acquire(), 1)
-        await soon(lambda: len(lock._wait_queue.waiters) == waiters)
+        await eventually_async(lambda: len(lock._wait_queue.waiters) == waiters)
         await asyncio.sleep(0.02)
 
     def are_gone() -> bool:
@@ -156,7 +156,7 @@ def test_waiter_queued_behind_a_closed_loops_waiter_gets_the_lock(
 
     async def state() -> None:
         await start_task(make_lock(urls, engine_kind).acquire(), 1)
-        await soon(lambda: len(holder._wait_queue.waiters) == 1)
+        await eventually_async(lambda: len(holder._wait_queue.waiters) == 1)
 
     async def take() -> None:
         async with make_lock(urls, engine_kind):
@@ -165,7 +165,7 @@ def test_waiter_queued_behind_a_closed_loops_waiter_gets_the_lock(
     may_enqueue = threading.Event()
 
     async def after() -> None:
-        await soon(may_enqueue.is_set)
+        await eventually_async(may_enqueue.is_set)
         await take()
 
     second_waiter = InBackground(lambda: run(after(), loop_kind))
@@ -196,7 +196,7 @@ def test_lock_held_in_a_closed_loop_is_released_or_expires(engine_kind, loop_kin
                 await asyncio.sleep(60)
 
         await start_task(hold(), 1)
-        await soon(lambda: is_held == [True])
+        await eventually_async(lambda: is_held == [True])
 
     run_and_close_loop(state, loop_kind)
     eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
@@ -215,7 +215,7 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(
     async def main() -> None:
         generator = rows()
         task = await asyncio.ensure_future(anext(generator))
-        await soon(lambda: task() is None)
+        await eventually_async(lambda: task() is None)
         assert await lock.locked()
         assert lock.held is not thread_local
         await anext(generator, None)

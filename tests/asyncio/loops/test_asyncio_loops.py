@@ -16,9 +16,9 @@ import redbolt.asyncio
 from redbolt._engine import event_loop
 from tests.asyncio.loops.helpers import assert_no_keys_left, connections, keys, make_lock, run
 from tests.support.clients import client_list, eventually, fd_count, thread_count
-from tests.support.event_loops import soon
+from tests.support.deployments import stable_count
+from tests.support.event_loops import eventually_async
 from tests.support.requests import InBackground
-from tests.support.waiting import settled
 
 
 def resident_bytes() -> int:
@@ -57,7 +57,7 @@ def test_renewal_stops_with_a_warning_when_the_holders_loop_ends(
 
     async def take() -> None:
         assert await lock.acquire()
-        await soon(lambda: lock.lease.renewal.renewed)
+        await eventually_async(lambda: lock.lease.renewal.renewed)
         assert lock.held
 
     run(take(), loop_kind)
@@ -98,7 +98,7 @@ def test_connections_are_closed_when_their_loop_ends(
             opened.update(found)
 
     redbolt.close()
-    before = settled(lambda: connections(urls))
+    before = stable_count(lambda: connections(urls))
     for number in range(3):
         run(use(f"name {number}"), loop_kind)
     gc.collect()

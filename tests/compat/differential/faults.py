@@ -32,7 +32,7 @@ def restart(servers, keeps_data):
     yield
     servers.primary.start(empty=False)
     eventually(servers.is_ready, 20)
-    servers.proxy.heal()
+    servers.proxy.clear_faults()
 
 
 @contextmanager
@@ -57,9 +57,9 @@ def stall(servers):
 
 @contextmanager
 def silence(servers):
-    servers.proxy.swallow()
+    servers.proxy.blackhole()
     yield
-    servers.proxy.heal()
+    servers.proxy.clear_faults()
 
 
 @contextmanager
@@ -71,7 +71,7 @@ def silent_loss(servers):
 @contextmanager
 def read_only(servers):
     with FaultProxy(servers.standby) as unreachable:
-        unreachable.swallow()
+        unreachable.blackhole()
         tell(servers.primary, "REPLICAOF", unreachable.host, unreachable.port)
         yield
         tell(servers.primary, "REPLICAOF", "NO", "ONE")

@@ -14,9 +14,9 @@ from tests.compat.differential import clients
 from tests.compat.differential.faults import FAULTS, SILENT
 from tests.compat.differential.servers import ask, tell
 from tests.compat.sides import Blocking, Side
-from tests.support.clients import PATIENT, SLACK, eventually
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually
 from tests.support.resp import NIL, reply
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
 NAME = "order:17"
 RIVAL = "rival"
@@ -49,7 +49,7 @@ class Case(NamedTuple):
     has_long_backoff: bool = False
     library: str = "redis"
     api: str = "threads"
-    timeout: float = PATIENT
+    timeout: float = LONG_NODE_TIMEOUT
     seed: int = 0
     awaits_release: bool = False
     outlasts_limit: bool = False
@@ -189,7 +189,7 @@ class Run:
             return
         self.fault.close()
         if self.is_ours and self.case.has_long_backoff and self.case.call == "release":
-            with suppress(Late):
+            with suppress(TimingFailure):
                 eventually(lambda: self.holder() != "us", 0.6)
 
     def is_given_up(self):

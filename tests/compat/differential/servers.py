@@ -53,7 +53,7 @@ class FixedAddress:
         self.promote()
         self.proxies[self.primary.port] = proxy
         proxy.redirect(self.primary)
-        proxy.heal()
+        proxy.clear_faults()
 
     def promote(self):
         tell(self.standby, "REPLICAOF", self.primary.host, self.primary.port)

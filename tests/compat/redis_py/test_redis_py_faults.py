@@ -20,9 +20,9 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.signals import Interrupted
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 LIMIT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""
@@ -128,9 +128,9 @@ def test_an_acquire_whose_reply_was_lost_leaves_no_key(
         with pytest.raises((redis.exceptions.TimeoutError, redis.exceptions.ConnectionError)):
             lock.acquire()
         assert lock.local.token is None
-        with check_of_time():
+        with timing_check():
             assert proxy.replies_lost == 1
-        proxy.heal()
+        proxy.clear_faults()
         eventually(lambda: not raw(valkey, "EXISTS", "name"), 5, "the try was taken back")
         redbolt.close()
 
@@ -148,7 +148,7 @@ def test_a_connection_reset_raises_the_same_error_as_redis_py(
             with pytest.raises(redis.exceptions.ConnectionError) as caught:
                 lock.acquire()
             told.append(str(caught.value))
-            proxy.heal()
+            proxy.clear_faults()
             raw(valkey, "DEL", "name")
         assert told[0] == told[1]
         redbolt.close()
@@ -190,9 +190,9 @@ def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: Loc
         with pytest.raises(redis.exceptions.TimeoutError):
             lock.release()
         assert lock.local.token is not None  # so the release can be repeated
-        proxy.heal()
+        proxy.clear_faults()
         eventually(lambda: not lock._lock_engine.unavailable(), what="the reset connection is replaced")
-        with check_of_time():
+        with timing_check():
             assert not raw(valkey, "EXISTS", "name")
         with pytest.raises(redis.exceptions.LockNotOwnedError):
             lock.release()

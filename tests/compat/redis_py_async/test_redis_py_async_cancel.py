@@ -13,7 +13,7 @@ from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.compat.redis_py_async.helpers import REFERENCE, Make, connected, gone, in_loop, soon
 from tests.support.clients import raw
-from tests.support.event_loops import turns
+from tests.support.event_loops import run_loop_iterations
 from tests.support.faults import paused
 
 
@@ -144,7 +144,8 @@ async def test_a_release_that_was_cancelled_can_be_repeated(ours: Make, valkey: 
             token = lock.local.token
             with paused(valkey):
                 task = asyncio.create_task(lock.release())
-                await turns(50)  # on an open connection, sending takes loop iterations and no time
+                # On an open connection, sending takes loop iterations and no time.
+                await run_loop_iterations(50)
                 assert await _cancelled(task)
                 assert lock.local.token == token
             await soon(gone(valkey), "it was sent")

@@ -18,7 +18,7 @@ from tests.compat.redis_py_async.helpers import Client, Make, connected, gone, i
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 LIMIT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""

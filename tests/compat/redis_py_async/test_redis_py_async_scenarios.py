@@ -25,7 +25,7 @@ from tests.compat.redis_py_async.helpers import (
     in_loop,
 )
 from tests.support.clients import raw
-from tests.support.tls import Certificate, TlsFront
+from tests.support.tls import Certificate, TlsProxy
 
 
 class FakeLoop:
@@ -112,7 +112,7 @@ async def test_all_exclude_each_other(ours: Make, engine_kind: str, valkey: Loca
 @pytest.mark.optional  # openssl
 @in_loop
 async def test_tls(valkey: LocalNode, tmp_path: Path) -> None:
-    with TlsFront(valkey, Certificate(tmp_path)) as front:
+    with TlsProxy(valkey, Certificate(tmp_path)) as front:
         async with connected(front.url, client_name="mine", protocol=3) as client:
             locks = [redis_py.AsyncLock(client, "name", sleep=0.01) for _ in range(3)]
 

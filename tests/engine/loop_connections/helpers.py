@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from tests.support.requests import KEY, TOKEN, by_name
+from tests.support.requests import KEY, TOKEN, by_command
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     Argv,
 )
@@ -21,7 +21,9 @@ def is_delete(argv: Argv, key: bytes = KEY, token: bytes = TOKEN) -> bool:
 
 
 def nodes_with_set_replies(stack: ExitStack, replies: list[bytes | None]) -> list[ScriptedNode]:
-    return [stack.enter_context(ScriptedNode(answer=by_name(SET=reply, EVAL=b":1\r\n"))) for reply in replies]
+    return [
+        stack.enter_context(ScriptedNode(answer=by_command(SET=reply, EVAL=b":1\r\n"))) for reply in replies
+    ]
 
 
 OWNER, CHANNEL, TTL_MS = b"uuid:1", b"channel", b"5000"

@@ -14,21 +14,21 @@ from redbolt._redis.quorum import GRANTED, UNDECIDED
 from tests.engine.loop_connections.helpers import OOM
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
-    Asked,
-    Asker,
-    gone,
-    leave_open,
-    names,
+    LoopClient,
+    LoopRequest,
+    close_client_and_engine,
+    eventually_async,
     on_loop,
-    retire,
+    received_commands,
     run,
-    soon,
-    turns,
+    run_and_leave_open,
+    run_loop_iterations,
+    wait_until_keys_gone,
 )
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command
 from tests.support.resp import NIL, OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     expect,
     send,
@@ -47,14 +47,14 @@ async def test_a_cancelled_attempt_on_a_loop_leaves_no_token(
     """Cancelling leaves the request's future unchanged, and the lock can be acquired again immediately."""
     servers = list(valkeys)[:3]
     engine = engine_of(*urls_of(servers))
-    client = Asker(engine)
+    client = LoopClient(engine)
     if warm:
         await client.ask(EXISTS, quorum=3)
     request = client.attempt(quorum=3)
     if moment == "after the flush":
-        await turns(1)
+        await run_loop_iterations(1)
     elif moment == "cancelled":
-        await turns(2)
+        await run_loop_iterations(2)
         request.future.cancel()
     was_done = request.future.done()
     if moment == "in another thread":
@@ -75,19 +75,19 @@ async def test_a_cancelled_attempt_on_a_loop_leaves_no_token(
 @on_loop
 async def test_cancelling_an_attempt_sends_its_undo_without_waiting_for_the_loop(engine_of, valkey) -> None:
     """The undo needs no further iteration of the loop."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     await client.ask(EXISTS)
     sent, unsent, granted = client.attempt(b"sent"), client.attempt(b"unsent"), client.attempt(b"granted")
     await granted
     sent = client.attempt(b"sent again", b"2")
-    await turns(1)
+    await run_loop_iterations(1)
     client.cancel(granted)
     client.cancel(sent)
     last = client.attempt(b"never flushed", b"3")
     client.cancel(last)
     eventually(lambda: raw(valkey, "KEYS", "*") in ([b"sent", b"unsent"], [b"unsent", b"sent"]), 2)
     client.cancel(unsent)
-    client.line.undo(b"sent", TOKEN)
+    client.connections.undo(b"sent", TOKEN)
     eventually(lambda: raw(valkey, "DBSIZE") == 0, 2)
 
 
@@ -98,17 +98,17 @@ async def test_cancelling_a_completed_attempt_deletes_its_token_unless_refused(
 ) -> None:
     """The attempt is cancelled twice: in its future's done callback, and again afterwards."""
     reply = {"granted": OK, "refused": NIL, "error": OOM}[result]
-    with ScriptedNode(answer=by_name(SET=reply, EVAL=b":1\r\n")) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=reply, EVAL=b":1\r\n")) as node:
+        client = LoopClient(engine_of(node.url))
         for number in range(1, 4):
             request = client.attempt()
             request.future.add_done_callback(lambda _, request=request: client.cancel(request))  # type: ignore[misc]
             await request.future
-            await turns()
+            await run_loop_iterations()
             assert request.votes.verdict == UNDECIDED
             client.cancel(request)
             await client.ask(EXISTS)
-            sent = [name for name in names(node) if name != "EXISTS"]
+            sent = [name for name in received_commands(node) if name != "EXISTS"]
             assert sent.count("SET") == number
             assert (sent[-1] == "EVAL") == (result != "refused")
         assert len(node.peers) == 1
@@ -118,13 +118,13 @@ async def test_cancelling_a_completed_attempt_deletes_its_token_unless_refused(
 async def test_cancelled_release_still_deletes_and_cancelled_read_has_no_effect(engine_of, valkey) -> None:
     """A cancelled release still deletes the key. A cancelled read has no effect."""
     engine = engine_of(valkey.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.attempt()
     read = client.ask(EXISTS)
     client.cancel(read)
     for flushed in (True, False):
         release = client.ask(RELEASE, TOKEN)
-        await turns(1 if flushed else 0)
+        await run_loop_iterations(1 if flushed else 0)
         client.cancel(release)
         assert release.votes.verdict == UNDECIDED
         votes = await client.attempt(token=b"next")
@@ -136,9 +136,9 @@ async def test_cancelled_release_still_deletes_and_cancelled_read_has_no_effect(
     await done
     client.cancel(done)
     unused_votes = engine.votes()
-    client.line.cancel(unused_votes)
+    client.connections.cancel(unused_votes)
     assert unused_votes.verdict == UNDECIDED
-    await gone([valkey])
+    await wait_until_keys_gone([valkey])
 
 
 @pytest.mark.parametrize("query", ["", "?protocol=3"], ids=["connecting", "in the handshake"])
@@ -148,53 +148,59 @@ async def test_attempts_cancelled_while_connecting_leave_no_keys(engine_of, valk
     with FaultProxy(valkey) as proxy:
         proxy.hold()
         engine = engine_of(proxy.url + query)
-        client = Asker(engine)
+        client = LoopClient(engine)
         cancelled = [client.attempt(b"%d" % number, b"%d" % number, limit=10.0) for number in range(3)]
-        await turns()
+        await run_loop_iterations()
         uncancelled = client.attempt(limit=10.0)
         for request in cancelled:
             client.cancel(request)
-        proxy.heal()
+        proxy.clear_faults()
         assert (await uncancelled).verdict == GRANTED
-        await soon(lambda: raw(valkey, "KEYS", "*") == [KEY])
-        await soon(lambda: not any(engine.pending(request.votes.token) for request in cancelled))
+        await eventually_async(lambda: raw(valkey, "KEYS", "*") == [KEY])
+        await eventually_async(lambda: not any(engine.pending(request.votes.token) for request in cancelled))
 
 
 @on_loop
 async def test_cancelled_attempt_queued_behind_a_threads_write_is_undone_in_order(engine_of) -> None:
     """The undo is sent on the thread's connection, after the thread's write."""
     arrived, proceed = threading.Event(), threading.Event()
-    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_name(SET=NIL, EVAL=b":1\r\n"))]
-    with ScriptedNode(first, answer=by_name()) as node:
+    first = [
+        expect("SET"),
+        tell(arrived),
+        wait(proceed),
+        send(OK),
+        serve(by_command(SET=NIL, EVAL=b":1\r\n")),
+    ]
+    with ScriptedNode(first, answer=by_command()) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         holder = InBackground(lambda: attempt(engine))
-        await soon(arrived.is_set)
+        await eventually_async(arrived.is_set)
         request = client.attempt()  # with the same token
         client.cancel(request)
         proceed.set()
         holder.result()
-        await soon(lambda: names(node).count("EVAL") >= 1)
+        await eventually_async(lambda: received_commands(node).count("EVAL") >= 1)
         of_token = [
             (command.name, command.connection) for command in node.received() if TOKEN in command.argv
         ]
         assert of_token[-1] == ("EVAL", 0)
         assert {connection for _, connection in of_token} == {0}
-        await soon(lambda: not engine.pending(TOKEN))
-        retire(client)
+        await eventually_async(lambda: not engine.pending(TOKEN))
+        close_client_and_engine(client)
 
 
 @on_loop
 async def test_attempt_granted_before_a_close_is_undone_on_new_loop_connections(engine_of, valkey) -> None:
     """A task may not have seen its result when its loop gets new connections."""
     engine = engine_of(valkey.url)
-    before, after = Asker(engine), Asker(engine)
+    before, after = LoopClient(engine), LoopClient(engine)
     request = before.attempt()
     assert (await request).verdict == GRANTED
-    before.line.close()
+    before.connections.close()
     after.cancel(request)
     assert request.votes.verdict == UNDECIDED
-    await gone([valkey])
+    await wait_until_keys_gone([valkey])
 
 
 @on_loop
@@ -202,10 +208,10 @@ async def test_closing_loop_connections_does_not_mark_nodes_as_unavailable(engin
     """New connections to the nodes can be opened without a backoff."""
     engine = engine_of(valkey.url)
     for iteration in range(20):
-        client = Asker(engine)
+        client = LoopClient(engine)
         client.attempt()
-        await turns(iteration % 5)
-        client.line.close()
+        await run_loop_iterations(iteration % 5)
+        client.connections.close()
         assert engine.unavailable() == 0
 
 
@@ -215,22 +221,22 @@ def test_cancelling_after_the_loop_or_its_connections_are_closed_deletes_the_key
 ) -> None:
     """A task may be garbage-collected after its loop is closed."""
     engine = engine_of(valkey.url)
-    leftovers: list[tuple[Asker, Asked]] = []
+    leftovers: list[tuple[LoopClient, LoopRequest]] = []
 
     async def main() -> None:
-        client = Asker(engine)
+        client = LoopClient(engine)
         request = client.attempt()
         assert (await request).verdict == GRANTED
         leftovers.append((client, request))
         if after == "line.close()":
-            retire(client)
+            close_client_and_engine(client)
             assert raw(valkey, "GET", KEY) == TOKEN
             client.cancel(request)
 
     if after == "line.close()":
         run(main, loop_kind)
     else:
-        leave_open(main, loop_kind)
+        run_and_leave_open(main, loop_kind)
         ((client, request),) = leftovers
         client.cancel(request)
     eventually(lambda: not raw(valkey, "EXISTS", KEY), 2, "it is taken back")

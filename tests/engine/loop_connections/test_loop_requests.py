@@ -43,19 +43,19 @@ from tests.engine.loop_connections.helpers import (
 )
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
-    Asked,
-    Asker,
-    gone,
-    names,
+    LoopClient,
+    LoopRequest,
+    attempt_in_thread,
+    close_client_and_engine,
+    eventually_async,
     on_loop,
-    retire,
-    soon,
-    thread_try,
-    turns,
+    received_commands,
+    run_loop_iterations,
+    wait_until_keys_gone,
 )
-from tests.support.requests import KEY, TOKEN, ask, by_name, causes, said, warmed_up
+from tests.support.requests import KEY, TOKEN, by_command, causes, node_votes, send_request, warmed_up
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     expect,
     send,
@@ -64,7 +64,7 @@ from tests.support.steps import (
     unknown_command,
     wait,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 SHORT_TIMEOUT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 SILENT = None
@@ -123,10 +123,10 @@ async def test_attempt_gets_the_same_votes_on_a_loop_as_in_a_thread(engine_of, s
     with ExitStack() as stack:
         engine = engine_of(*urls_of(nodes_with_set_replies(stack, replies)))
         by_thread = order_independent_fields(
-            await asyncio.to_thread(thread_try, engine, **arguments), decided
+            await asyncio.to_thread(attempt_in_thread, engine, **arguments), decided
         )
         engine = engine_of(*urls_of(nodes_with_set_replies(stack, replies)))
-        client = Asker(engine)
+        client = LoopClient(engine)
         votes = await client.attempt(**arguments)
         by_loop = order_independent_fields(votes, decided)
         assert by_loop == by_thread
@@ -168,9 +168,9 @@ async def test_commands_return_the_same_results_on_a_loop_as_in_a_thread(engine_
     that are sent all at once keep their order.
     """
     engine = engine_of(node.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
 
-    def start_on_loop(command: Command, key: bytes, args: tuple[bytes, ...]) -> Asked:
+    def start_on_loop(command: Command, key: bytes, args: tuple[bytes, ...]) -> LoopRequest:
         if command.is_attempt:
             lease = 0.0 if command is ACQUIRE_FOREVER else 10.0
             return client.attempt(key, args[0], lease=lease, command=command, extra=args[1:])
@@ -179,8 +179,8 @@ async def test_commands_return_the_same_results_on_a_loop_as_in_a_thread(engine_
     def run_in_thread(command: Command, key: bytes, args: tuple[bytes, ...]) -> Votes:
         if command.is_attempt:
             lease = 0.0 if command is ACQUIRE_FOREVER else 10.0
-            return thread_try(engine, command, key=key, token=args[0], lease=lease, extra=args[1:])
-        return ask(engine, command, *args, key=key)
+            return attempt_in_thread(engine, command, key=key, token=args[0], lease=lease, extra=args[1:])
+        return send_request(engine, command, *args, key=key)
 
     def summarize(votes: Votes) -> tuple[object, ...]:
         return votes.verdict, votes.outcomes(), votes.deleted, votes.maybe_written
@@ -210,21 +210,21 @@ async def test_validity_is_measured_from_before_the_attempt_is_sent(engine_of, c
         send(OK),
         expect(is_delete),
         send(b":1\r\n"),
-        serve(by_name(SET=OK)),
+        serve(by_command(SET=OK)),
     ]
     with ScriptedNode(script) as node:
-        client = Asker(engine_of(node.url))
+        client = LoopClient(engine_of(node.url))
         request = client.attempt(lease=5.0, limit=20.0)
-        await soon(lambda: node.received("SET"))
+        await eventually_async(lambda: node.received("SET"))
         clock(5.0)
         proceed.set()
         votes = await request
-        assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT])
+        assert (votes.verdict, node_votes(votes)) == (UNDECIDED, [FAULT])
         assert "no validity was left" in causes(votes)[0]
         assert votes.ended_ns >= votes.valid_until_ns == votes.started_ns + 5_000_000_000 - 52_000_000
-        await soon(lambda: names(node) == ["SET", "EVAL"])
+        await eventually_async(lambda: received_commands(node) == ["SET", "EVAL"])
         assert (await client.attempt(token=b"next")).verdict == GRANTED
-        retire(client)
+        close_client_and_engine(client)
 
 
 @on_loop
@@ -234,20 +234,20 @@ async def test_request_completes_as_soon_as_it_has_a_quorum(engine_of) -> None:
     with ExitStack() as stack:
         others = nodes_with_set_replies(stack, [OK, OK])
         late = stack.enter_context(
-            ScriptedNode([expect("SET"), wait(proceed), send(OK), serve(by_name(SET=NIL))])
+            ScriptedNode([expect("SET"), wait(proceed), send(OK), serve(by_command(SET=NIL))])
         )
-        client = Asker(engine_of(*urls_of(others), late.url))
+        client = LoopClient(engine_of(*urls_of(others), late.url))
         votes = await client.attempt()
-        assert (votes.verdict, said(votes)) == (GRANTED, [YES, YES, OPEN])
+        assert (votes.verdict, node_votes(votes)) == (GRANTED, [YES, YES, OPEN])
         assert votes.maybe_written == 0b111
-        await soon(lambda: late.received("SET"))
+        await eventually_async(lambda: late.received("SET"))
         proceed.set()
         again = await client.attempt(token=b"again", quorum=1, nodes=0b100)
-        assert said(again) == [OPEN, OPEN, NO]
-        assert (votes.yes, votes.verdict, said(votes)) == (2, GRANTED, [YES, YES, OPEN])
-        assert names(late) == ["SET", "SET"]
+        assert node_votes(again) == [OPEN, OPEN, NO]
+        assert (votes.yes, votes.verdict, node_votes(votes)) == (2, GRANTED, [YES, YES, OPEN])
+        assert received_commands(late) == ["SET", "SET"]
         assert len(late.peers) == 1
-        retire(client)
+        close_client_and_engine(client)
 
 
 @pytest.mark.timing
@@ -257,39 +257,39 @@ async def test_a_late_reply_is_not_counted_or_matched_to_another_request(engine_
     proceed = threading.Event()
     script = [
         expect("SET"), expect(is_delete), wait(proceed), send(OK, b":1\r\n"),
-        serve(by_name(SET=NIL, EXISTS=b":1\r\n")),
+        serve(by_command(SET=NIL, EXISTS=b":1\r\n")),
     ]  # fmt: skip
     with ScriptedNode(script, answer=lambda argv: None) as node:  # probes get no reply
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         late = await client.attempt(limit=SHORT_TIMEOUT)
-        assert (late.verdict, late.yes, said(late)) == (UNDECIDED, 0, [FAULT])
-        with check_of_time():
+        assert (late.verdict, late.yes, node_votes(late)) == (UNDECIDED, 0, [FAULT])
+        with timing_check():
             assert causes(late) == [f"no answer within {round(SHORT_TIMEOUT * SLACK * 1000)} ms"]
-        await soon(lambda: names(node, 0) == ["SET", "EVAL"])
+        await eventually_async(lambda: received_commands(node, 0) == ["SET", "EVAL"])
         assert engine.pending(TOKEN)
         proceed.set()
-        await soon(lambda: not engine.pending(TOKEN))
+        await eventually_async(lambda: not engine.pending(TOKEN))
         votes = await client.attempt(token=b"next")
         assert votes.verdict != GRANTED
-        with check_of_time():
-            assert (votes.verdict, said(votes)) == (REFUSED, [NO])
-            assert said(await client.ask(EXISTS)) == [YES]
-        assert (late.verdict, late.yes, said(late)) == (UNDECIDED, 0, [FAULT])
-        with check_of_time():
-            assert names(node, 0) == ["SET", "EVAL", "SET", "EXISTS"]
-        retire(client)
+        with timing_check():
+            assert (votes.verdict, node_votes(votes)) == (REFUSED, [NO])
+            assert node_votes(await client.ask(EXISTS)) == [YES]
+        assert (late.verdict, late.yes, node_votes(late)) == (UNDECIDED, 0, [FAULT])
+        with timing_check():
+            assert received_commands(node, 0) == ["SET", "EVAL", "SET", "EXISTS"]
+        close_client_and_engine(client)
 
 
 @on_loop
 async def test_release_is_sent_only_to_nodes_that_may_have_the_token(engine_of) -> None:
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(EVAL=b":1\r\n"))) for _ in range(3)]
-        client = Asker(engine_of(*urls_of(nodes)))
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(EVAL=b":1\r\n"))) for _ in range(3)]
+        client = LoopClient(engine_of(*urls_of(nodes)))
         votes = await client.ask(RELEASE, TOKEN, quorum=3, maybe_written=0b101)
         assert (votes.verdict, votes.yes, votes.deleted) == (GRANTED, 3, 2)
-        client.line.undo(KEY, b"other", 0b010)
-        await soon(lambda: len(nodes[1].received()) == 1)
+        client.connections.undo(KEY, b"other", 0b010)
+        await eventually_async(lambda: len(nodes[1].received()) == 1)
         assert [len(node.received()) for node in nodes] == [1, 1, 1]
         assert is_delete(nodes[1].received()[0].argv, token=b"other")
         votes = await client.ask(RELEASE, TOKEN, quorum=3, maybe_written=0)
@@ -302,7 +302,7 @@ async def test_release_is_sent_only_to_nodes_that_may_have_the_token(engine_of) 
 @on_loop
 async def test_a_fallback_does_not_mix_up_the_replies_of_other_commands(engine_of, valkey) -> None:
     """The next variant is sent after the commands that were sent in the meantime."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     raw(valkey, "SET", "taken", "x")
     for _ in range(5):
         raw(valkey, "SCRIPT", "FLUSH")
@@ -324,19 +324,19 @@ async def test_a_cancelled_release_still_falls_back_to_the_next_variant(engine_o
     proceed, arrived = threading.Event(), threading.Event()
     script = [
         expect("DELIFEQ"), tell(arrived), wait(proceed), send(unknown_command((b"DELIFEQ",))),
-        serve(by_name(DELEX=unknown_command, EVALSHA=error("NOSCRIPT none"), SET=OK)),
+        serve(by_command(DELEX=unknown_command, EVALSHA=error("NOSCRIPT none"), SET=OK)),
     ]  # fmt: skip
-    with ScriptedNode([serve(by_name())], script) as node:
-        client = Asker(warmed_up(engine_of(node.url), RELEASE))
+    with ScriptedNode([serve(by_command())], script) as node:
+        client = LoopClient(warmed_up(engine_of(node.url), RELEASE))
         request = client.ask(RELEASE, TOKEN)
-        await soon(arrived.is_set)
+        await eventually_async(arrived.is_set)
         client.cancel(request)
         proceed.set()
-        await soon(lambda: names(node)[-1] == "EVAL")
+        await eventually_async(lambda: received_commands(node)[-1] == "EVAL")
         assert is_delete(node.received()[-1].argv)
         assert (await client.attempt()).verdict == GRANTED
         assert not request.future.done()
-        retire(client)
+        close_client_and_engine(client)
 
 
 # ---- limits ----
@@ -352,23 +352,23 @@ async def test_a_cancelled_release_still_falls_back_to_the_next_variant(engine_o
         lambda client: client.ask(RELEASE, TOKEN, key=b"k" * (MAX_KEY + 1)),
         lambda client: client.ask(RELEASE),
         lambda client: client.ask(REENTRANT_SET_COUNT, OWNER, b"5000"),
-        lambda client: client.line.undo(b"k" * (MAX_KEY + 1), TOKEN),
-        lambda client: client.line.undo(KEY, TOKEN, -1, REENTRANT_RELEASE),
-        lambda client: client.line.post(DELETE_RECEIPT, b"k" * (MAX_KEY + 1), ()),
-        lambda client: client.line.post(ACQUIRE, KEY, (TOKEN,)),
+        lambda client: client.connections.undo(b"k" * (MAX_KEY + 1), TOKEN),
+        lambda client: client.connections.undo(KEY, TOKEN, -1, REENTRANT_RELEASE),
+        lambda client: client.connections.post(DELETE_RECEIPT, b"k" * (MAX_KEY + 1), ()),
+        lambda client: client.connections.post(ACQUIRE, KEY, (TOKEN,)),
     ],
 )
 @on_loop
 async def test_invalid_arguments_raise_a_value_error_and_send_nothing(
-    engine_of, invalid_call: Callable[[Asker], object]
+    engine_of, invalid_call: Callable[[LoopClient], object]
 ) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         for connected in (False, True):
             with pytest.raises(ValueError):
                 invalid_call(client)
-            await turns()
+            await run_loop_iterations()
             assert len(node.received()) == connected
             assert (await client.attempt()).verdict == GRANTED if not connected else True
         assert not engine.pending(TOKEN)
@@ -376,7 +376,7 @@ async def test_invalid_arguments_raise_a_value_error_and_send_nothing(
 
 @on_loop
 async def test_binary_keys_and_keys_of_the_maximum_length_are_accepted(engine_of, valkey) -> None:
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     for key in (b"", b"\0\r\n$5\r\n", bytes(range(256)), b"k" * MAX_KEY):
         assert (await client.attempt(key, b"t" * MAX_KEY)).verdict == GRANTED
         assert raw(valkey, "STRLEN", key) == MAX_KEY
@@ -387,7 +387,7 @@ async def test_binary_keys_and_keys_of_the_maximum_length_are_accepted(engine_of
 async def test_loop_connections_still_work_after_their_engine_is_closed(engine_of, valkey) -> None:
     """Running requests are completed. Later ones use the same connections or new ones."""
     engine = engine_of(valkey.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.attempt()
     request = client.attempt(b"other")
     engine.close()
@@ -398,20 +398,20 @@ async def test_loop_connections_still_work_after_their_engine_is_closed(engine_o
 @on_loop
 async def test_closed_loop_connections_reject_new_requests(engine_of, valkey) -> None:
     """New requests raise an error. The methods that a finalizer or the loop may still call do not."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     request = client.attempt()
     await request
-    client.line.close()
-    client.line.close()
+    client.connections.close()
+    client.connections.close()
     with pytest.raises(RuntimeError, match="closed"):
         client.attempt()
     with pytest.raises(RuntimeError, match="closed"):
         client.ask(RELEASE, TOKEN)
     with pytest.raises(RuntimeError, match="closed"):
-        client.line.post(DELETE_RECEIPT, KEY, ())
-    client.line.flush()
-    client.line.run_timers()
-    client.line.read(0)
-    client.line.write(0)
-    client.line.undo(KEY, TOKEN)
-    await gone([valkey])
+        client.connections.post(DELETE_RECEIPT, KEY, ())
+    client.connections.flush()
+    client.connections.run_timers()
+    client.connections.read(0)
+    client.connections.write(0)
+    client.connections.undo(KEY, TOKEN)
+    await wait_until_keys_gone([valkey])

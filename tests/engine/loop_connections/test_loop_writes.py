@@ -29,21 +29,31 @@ from tests.engine.loop_connections.helpers import (
 )
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
-    Asker,
-    gone,
-    names,
+    LoopClient,
+    attempt_in_thread,
+    close_client_and_engine,
+    eventually_async,
     on_linux,
     on_loop,
-    packets,
-    retire,
-    soon,
-    thread_try,
-    turns,
+    packet_count,
+    received_commands,
+    run_loop_iterations,
+    wait_until_keys_gone,
 )
 from tests.support.faults import paused
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+)
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     Step,
     bytewise,
@@ -55,7 +65,7 @@ from tests.support.steps import (
     tell,
     wait,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 # ---- one write per iteration of the loop, and replies in order ----
 
@@ -66,18 +76,18 @@ from tests.support.time_checks import check_of_time
 async def test_requests_of_one_loop_iteration_share_one_packet_per_node(engine_of, loop_kind: str) -> None:
     with ExitStack() as stack:
         nodes = nodes_with_set_replies(stack, [OK] * 3)
-        client = Asker(engine_of(*urls_of(nodes)))
+        client = LoopClient(engine_of(*urls_of(nodes)))
         await client.attempt(quorum=3)
         await client.attempt(quorum=3)
         peers = [node.peers[0] for node in nodes]
         for number in range(4):
-            before = [packets(peer) for peer in peers]
-            flushes = client.host.flushes
+            before = [packet_count(peer) for peer in peers]
+            flushes = client.adapter.flushes
             tokens = [b"%d" % number for number in range(100)]
             await asyncio.gather(*[client.attempt(token, token, quorum=3) for token in tokens])
             alone = number == 0  # earlier requests came singly, so the first one here is sent unbatched
-            assert [packets(peer) for peer in peers] == [count + 1 + alone for count in before]
-            assert client.host.flushes == flushes + 1
+            assert [packet_count(peer) for peer in peers] == [count + 1 + alone for count in before]
+            assert client.adapter.flushes == flushes + 1
             for node in nodes:
                 assert [command.argv[2] for command in node.received()[-100:]] == tokens
         assert [len(node.peers) for node in nodes] == [1, 1, 1]
@@ -86,12 +96,12 @@ async def test_requests_of_one_loop_iteration_share_one_packet_per_node(engine_o
 @on_linux
 @on_loop
 async def test_requests_queued_while_connecting_are_sent_in_one_packet(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
+        client = LoopClient(engine_of(node.url))
         results = await asyncio.gather(*[client.attempt(token=b"%d" % number) for number in range(50)])
         assert {votes.verdict for votes in results} == {GRANTED}
         assert [command.argv[2] for command in node.received()] == [b"%d" % number for number in range(50)]
-        assert packets(node.peers[0]) == 1
+        assert packet_count(node.peers[0]) == 1
         assert len(node.peers) == 1
 
 
@@ -100,26 +110,26 @@ async def test_requests_queued_while_connecting_are_sent_in_one_packet(engine_of
 @on_loop
 async def test_thousands_of_attempts_in_one_loop_iteration_are_all_granted(engine_of, valkey) -> None:
     """A busy service may send such a burst. No request fails because of too many unanswered commands."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     requests = [client.attempt(b"%d" % number, None, lease=60.0, limit=20.0) for number in range(3200)]
     results = await asyncio.gather(*requests)
-    with check_of_time():
+    with timing_check():
         assert {(votes.verdict, causes(votes)[0]) for votes in results} == {(GRANTED, "")}
 
 
 @on_loop
 async def test_burst_beyond_the_backlog_limit_is_queued_and_sent_in_order(engine_of, valkey) -> None:
     """An undo also keeps its position, although undos do not wait for room in the backlog."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     await client.attempt(b"first")
     tokens = [b"%03d" % number + b"t" * 60_000 for number in range(200)]
     requests = [client.attempt(token[:3], token, lease=60.0, limit=20.0) for token in tokens]
     second = client.attempt(b"199", b"late", lease=60.0, limit=20.0)
     undone = client.attempt(b"undone", b"token", lease=60.0, limit=20.0)
-    client.line.undo(b"undone", b"token")
+    client.connections.undo(b"undone", b"token")
     assert {votes.verdict for votes in await asyncio.gather(*requests, undone)} == {GRANTED}
     assert (await second).no == 1
-    await soon(lambda: not raw(valkey, "EXISTS", "undone"))
+    await eventually_async(lambda: not raw(valkey, "EXISTS", "undone"))
 
 
 @on_loop
@@ -129,15 +139,15 @@ async def test_timeout_of_a_queued_request_restarts_with_each_reply(engine_of, c
     script = [expect("SET"), send(OK)]
     for gate in gates:
         script += [Step("wait", lambda peer, gate=gate: gate.wait(30)), expect("SET"), send(OK)]
-    with ScriptedNode([*script, serve(by_name(SET=OK))]) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode([*script, serve(by_command(SET=OK))]) as node:
+        client = LoopClient(engine_of(node.url))
         await client.attempt()
         tokens = [b"%03d" % number + b"t" * 60_000 for number in range(50)]
         requests = [client.attempt(token[:3], token, lease=600.0, limit=300.0) for token in tokens]
         last = client.attempt(b"last", None, lease=600.0, limit=15.0)
         for gate, request in zip(gates, requests, strict=False):
             clock(10)
-            await turns(3)
+            await run_loop_iterations(3)
             gate.set()
             await request
         assert (await last).verdict == GRANTED
@@ -148,11 +158,11 @@ async def test_timeout_of_a_queued_request_restarts_with_each_reply(engine_of, c
 @on_loop
 async def test_consecutive_requests_share_timers(engine_of) -> None:
     """Consecutive requests mostly have the same timeout, so not every request sets a timer."""
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
+        client = LoopClient(engine_of(node.url))
         for _ in range(50):
             await client.attempt(limit=20.0)
-        assert len(client.host.looks) < 25
+        assert len(client.adapter.timer_deadlines) < 25
 
 
 @on_loop
@@ -166,7 +176,7 @@ async def test_replies_split_at_any_byte_are_parsed(engine_of) -> None:
         # Undoes the failed attempt.
         script += [*map(expect, command_names), split_send, expect("EVAL"), send(b":0\r\n")]
     with ScriptedNode([*script, ignore_rest()]) as node:
-        client = Asker(engine_of(node.url))
+        client = LoopClient(engine_of(node.url))
         await client.ask(EXISTS)
         for _ in split_sends:
             requests = [client.attempt() for _ in range(3)] + [
@@ -176,7 +186,7 @@ async def test_replies_split_at_any_byte_are_parsed(engine_of) -> None:
             results = [(await request).verdict for request in requests]
             assert results == [GRANTED, REFUSED, UNDECIDED, GRANTED, GRANTED]
             await asyncio.to_thread(lambda: None)
-        retire(client)
+        close_client_and_engine(client)
 
 
 # ---- posted commands and undos ----
@@ -185,55 +195,56 @@ async def test_replies_split_at_any_byte_are_parsed(engine_of) -> None:
 @on_linux
 @on_loop
 async def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, DEL=b":1\r\n")) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n")) as node:
+        client = LoopClient(engine_of(node.url))
         await client.attempt()
         together = 0
         for number in range(10):
-            before = packets(node.peers[0])
-            client.line.post(DELETE_RECEIPT, b"latch %d" % number, ())
-            await turns()
+            before = packet_count(node.peers[0])
+            client.connections.post(DELETE_RECEIPT, b"latch %d" % number, ())
+            await run_loop_iterations()
             assert (await client.attempt()).verdict == GRANTED
-            together += packets(node.peers[0]) == before + 1  # a slow machine may send the DEL separately
+            # A slow machine may send the DEL separately.
+            together += packet_count(node.peers[0]) == before + 1
         assert together > 0
-        assert names(node) == ["SET"] + ["DEL", "SET"] * 10
+        assert received_commands(node) == ["SET"] + ["DEL", "SET"] * 10
 
 
 @on_loop
 async def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
+        client = LoopClient(engine_of(node.url))
         await client.attempt()
         started = time.monotonic()
-        client.line.post(DELETE_RECEIPT, b"latch", ())
-        client.line.post(DELETE_RECEIPT, b"other", (), 0)
-        await soon(lambda: node.received("DEL"))
+        client.connections.post(DELETE_RECEIPT, b"latch", ())
+        client.connections.post(DELETE_RECEIPT, b"other", (), 0)
+        await eventually_async(lambda: node.received("DEL"))
         assert node.received("DEL")[0].at - started > 0.03
         assert (await client.attempt()).verdict == GRANTED
-        assert names(node) == ["SET", "DEL", "SET"]
+        assert received_commands(node) == ["SET", "DEL", "SET"]
 
 
 @on_loop
 async def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
     clock(3600)
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     await client.attempt(b"first", b"first")
-    await turns()
-    client.line.post(ACQUIRE, KEY, (TOKEN, b"60000"))
+    await run_loop_iterations()
+    client.connections.post(ACQUIRE, KEY, (TOKEN, b"60000"))
     clock(-3600)  # a delayed command would now wait for an hour
-    await soon(lambda: raw(valkey, "GET", KEY) == TOKEN)
+    await eventually_async(lambda: raw(valkey, "GET", KEY) == TOKEN)
 
 
 @on_loop
 async def test_posted_write_is_executed_before_a_later_delete(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.ask(EXISTS)
-    client.line.post(ACQUIRE, KEY, (TOKEN, b"10000"))
+    client.connections.post(ACQUIRE, KEY, (TOKEN, b"10000"))
     assert engine.pending(TOKEN)
-    await soon(lambda: raw(valkey, "GET", KEY) == TOKEN)
+    await eventually_async(lambda: raw(valkey, "GET", KEY) == TOKEN)
     assert (await client.attempt(token=b"another")).verdict == REFUSED
-    client.line.post(ACQUIRE, b"other", (b"mine", b"10000"))
+    client.connections.post(ACQUIRE, b"other", (b"mine", b"10000"))
     assert (await client.ask(RELEASE, b"mine", key=b"other")).deleted == 1
 
 
@@ -241,12 +252,12 @@ async def test_posted_write_is_executed_before_a_later_delete(engine_of, valkey)
 @on_loop
 async def test_an_undo_is_sent_without_waiting_for_the_loop(engine_of, valkey, where: str) -> None:
     """The loop may not run again, and a finalizer may run in any thread."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     votes = await client.attempt(token=None)
     if where == "here":
-        client.line.undo(KEY, votes.token)
+        client.connections.undo(KEY, votes.token)
     else:
-        InBackground(lambda: client.line.undo(KEY, votes.token)).result()
+        InBackground(lambda: client.connections.undo(KEY, votes.token)).result()
     eventually(lambda: not raw(valkey, "EXISTS", KEY), 2)  # the loop does not run meanwhile
     assert (await client.attempt(token=b"next")).verdict == GRANTED
 
@@ -261,27 +272,27 @@ async def test_loop_write_is_queued_behind_an_unanswered_write_of_a_thread(
 ) -> None:
     """The write is sent on the thread's connection, and the caller does not wait for its reply."""
     arrived, proceed = threading.Event(), threading.Event()
-    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_name(EVAL=b":1\r\n"))]
-    with ScriptedNode(first, answer=by_name(SET=OK)) as node:
+    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_command(EVAL=b":1\r\n"))]
+    with ScriptedNode(first, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         holder = InBackground(lambda: attempt(engine))
-        await soon(arrived.is_set)
+        await eventually_async(arrived.is_set)
         votes = await client.ask(command, *((TOKEN,) if command is RELEASE else (TOKEN, b"5000")))
-        assert said(votes) == [FAULT]
+        assert node_votes(votes) == [FAULT]
         assert causes(votes)[0].startswith("queued behind")
         assert votes.maybe_written == 1
         assert (await client.attempt(token=b"another")).verdict == GRANTED
         assert engine.pending(TOKEN)
         proceed.set()
-        await soon(lambda: len(node.received()) == 3)
-        assert said(holder.result()) == [YES]
+        await eventually_async(lambda: len(node.received()) == 3)
+        assert node_votes(holder.result()) == [YES]
         of_token = [
             (received.name, received.connection) for received in node.received() if TOKEN in received.argv
         ]
         assert of_token == [("SET", 0), ("EVAL", 0)]
-        await soon(lambda: not engine.pending(TOKEN))
-        retire(client)
+        await eventually_async(lambda: not engine.pending(TOKEN))
+        close_client_and_engine(client)
 
 
 @on_loop
@@ -289,53 +300,53 @@ async def test_a_threads_release_is_queued_behind_an_unanswered_write_of_the_loo
     arrived, proceed = threading.Event(), threading.Event()
     first = [
         expect("SET"), tell(arrived), expect(is_delete), wait(proceed), send(OK, b":1\r\n"),
-        serve(by_name(SET=NIL)),
+        serve(by_command(SET=NIL)),
     ]  # fmt: skip
-    with ScriptedNode(first, answer=by_name(SET=OK)) as node:
+    with ScriptedNode(first, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         request = client.attempt()
-        await soon(arrived.is_set)
-        votes = await asyncio.to_thread(ask, engine, RELEASE, TOKEN)
-        assert (said(votes), votes.deleted) == ([FAULT], 0)
+        await eventually_async(arrived.is_set)
+        votes = await asyncio.to_thread(send_request, engine, RELEASE, TOKEN)
+        assert (node_votes(votes), votes.deleted) == ([FAULT], 0)
         assert causes(votes)[0].startswith("queued behind")
-        other = await asyncio.to_thread(thread_try, engine, token=b"another")
+        other = await asyncio.to_thread(attempt_in_thread, engine, token=b"another")
         assert other.verdict == GRANTED
-        await soon(lambda: len(node.received()) == 3)
+        await eventually_async(lambda: len(node.received()) == 3)
         proceed.set()
         assert (await request).verdict == GRANTED
-        await soon(lambda: not engine.pending(TOKEN))
+        await eventually_async(lambda: not engine.pending(TOKEN))
         of_token = [
             (command.name, command.connection) for command in node.received() if TOKEN in command.argv
         ]
         assert of_token == [("SET", 0), ("EVAL", 0)]
         assert (await client.attempt(token=b"next")).verdict == REFUSED
-        retire(client)
+        close_client_and_engine(client)
 
 
 @on_loop
 async def test_hand_off_is_queued_behind_unanswered_writes_of_the_old_token(engine_of) -> None:
     """The hand-off is queued behind a thread's unanswered attempt, and the undo behind the hand-off."""
     arrived, proceed = threading.Event(), threading.Event()
-    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_name(SET=OK, EVAL=b":1\r\n"))]
-    with ScriptedNode(first, answer=by_name()) as node:
+    first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_command(SET=OK, EVAL=b":1\r\n"))]
+    with ScriptedNode(first, answer=by_command()) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         holder = InBackground(lambda: attempt(engine))
-        await soon(arrived.is_set)
+        await eventually_async(arrived.is_set)
         votes = await client.attempt(token=b"new", command=HAND_OFF, extra=(TOKEN,))
-        assert (votes.verdict, said(votes), votes.maybe_written) == (UNDECIDED, [FAULT], 1)
+        assert (votes.verdict, node_votes(votes), votes.maybe_written) == (UNDECIDED, [FAULT], 1)
         assert causes(votes)[0].startswith("queued behind")
         proceed.set()
         holder.result()
-        await soon(
+        await eventually_async(
             lambda: (
                 [command.name for command in node.received() if b"new" in command.argv] == ["EVAL", "EVAL"]
             )
         )
         assert {command.connection for command in node.received() if b"new" in command.argv} == {0}
-        await soon(lambda: not engine.pending(b"new"))
-        retire(client)
+        await eventually_async(lambda: not engine.pending(b"new"))
+        close_client_and_engine(client)
 
 
 @on_loop
@@ -346,26 +357,26 @@ async def test_extend_does_not_fall_back_to_another_variant_after_a_hand_off(eng
         expect(["SET", ANY, TOKEN, "NX", "PX", ANY]), send(OK),
         expect(["SET", ANY, TOKEN, "IFEQ", TOKEN, "PX", ANY]),
         wait(proceed), send(error("ERR syntax error")),
-        serve(by_name(SET=OK, EVALSHA=b":1\r\n", EVAL=b":1\r\n")),
+        serve(by_command(SET=OK, EVALSHA=b":1\r\n", EVAL=b":1\r\n")),
     ]  # fmt: skip
-    with ScriptedNode([serve(by_name())], first, answer=by_name()) as node:
+    with ScriptedNode([serve(by_command())], first, answer=by_command()) as node:
         engine = warmed_up(engine_of(node.url), EXTEND)
-        client = Asker(engine)
+        client = LoopClient(engine)
         assert (await client.attempt()).verdict == GRANTED
         extending = client.ask(EXTEND, TOKEN, b"10000")
-        await soon(lambda: len(node.received()) == 2)
+        await eventually_async(lambda: len(node.received()) == 2)
         client.cancel(extending)
         hand_off = client.attempt(token=b"new", command=HAND_OFF, extra=(TOKEN,))
         proceed.set()
         await hand_off
-        await soon(lambda: not engine.pending(b"new") and not engine.pending(TOKEN))
+        await eventually_async(lambda: not engine.pending(b"new") and not engine.pending(TOKEN))
         extensions = [
             command
             for command in node.received()
             if command.argv[-1] == b"10000" and b"new" not in command.argv
         ]
         assert len(extensions) == 2, "the first try, and the extension as it was asked for"
-        retire(client)
+        close_client_and_engine(client)
 
 
 @pytest.mark.timing
@@ -375,15 +386,15 @@ async def test_an_undo_succeeds_even_if_the_server_has_closed_the_idle_connectio
 ) -> None:
     """The loop has no connection yet, and the server has closed the threads' idle connection."""
     engine = engine_of(valkey.url)
-    assert thread_try(engine).verdict == GRANTED
+    assert attempt_in_thread(engine).verdict == GRANTED
     for _ in range(5):
         raw(valkey, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
         raw(valkey, "SET", KEY, TOKEN)
-        client = Asker(engine)
-        client.line.undo(KEY, TOKEN)
-        with check_of_time():
-            await soon(lambda: not raw(valkey, "EXISTS", KEY), 0.5)
-            assert thread_try(engine, key=b"other").verdict != UNDECIDED
+        client = LoopClient(engine)
+        client.connections.undo(KEY, TOKEN)
+        with timing_check():
+            await eventually_async(lambda: not raw(valkey, "EXISTS", KEY), 0.5)
+            assert attempt_in_thread(engine, key=b"other").verdict != UNDECIDED
 
 
 @pytest.mark.timing
@@ -392,24 +403,24 @@ async def test_a_loop_and_threads_undo_each_others_attempts_in_order(engine_of, 
     """While servers are paused, the loop and threads undo each other's attempts. No key remains."""
     servers = list(valkeys)[:3]
     engine = engine_of(*urls_of(servers))
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.attempt(b"warm up", quorum=3)
     await client.ask(RELEASE, TOKEN, key=b"warm up", quorum=3)
     tokens = [b"%d" % number for number in range(40)]
     with paused(*servers[:2]):
         requests = [client.attempt(token, token, limit=10.0) for token in tokens[::2]]
         threads = [
-            InBackground(lambda token=token: thread_try(engine, key=token, token=token, limit=0.05))  # type: ignore[misc]
+            InBackground(lambda token=token: attempt_in_thread(engine, key=token, token=token, limit=0.05))  # type: ignore[misc]
             for token in tokens[1::2]
         ]
-        await turns()
+        await run_loop_iterations()
         for token in tokens[1::2]:
-            client.line.undo(token, token)
+            client.connections.undo(token, token)
         for token in tokens[::2]:
             engine.undo(token, token)
         for thread in threads:
             assert (await asyncio.to_thread(thread.result)).verdict == UNDECIDED
         for request in requests:
             client.cancel(request)
-    await gone(servers)
-    await soon(lambda: not any(map(engine.pending, tokens)))
+    await wait_until_keys_gone(servers)
+    await eventually_async(lambda: not any(map(engine.pending, tokens)))

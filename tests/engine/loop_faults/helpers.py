@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 
-from tests.support.machine_stalls import Moment, Stalls
-from tests.support.time_checks import check_of_time
+from tests.support.machine_stalls import StallMonitor, ThreadTimestamp
+from tests.support.timing_checks import timing_check
 
 LONG_TIMEOUT = 20.0  # seconds: a timeout that expires only if the test moves the clock
 
@@ -22,26 +22,26 @@ class LoopHeartbeat:
 
     def __init__(self, max_stall: float = 0.4) -> None:
         self._max_stall = max_stall
-        self._beats: list[Moment] = []
+        self._beats: list[ThreadTimestamp] = []
 
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(0.005)
-            self._beats.append(Moment.now())
+            self._beats.append(ThreadTimestamp.now())
 
     async def __aenter__(self) -> LoopHeartbeat:
-        self._stalls = Stalls()
-        self._beats.append(Moment.now())
+        self._stalls = StallMonitor()
+        self._beats.append(ThreadTimestamp.now())
         self._task = asyncio.create_task(self._run())
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self._beats.append(Moment.now())
+        self._beats.append(ThreadTimestamp.now())
         self._stalls.stop()
         self._task.cancel()
         await asyncio.sleep(0)
 
         if error == (None, None, None):
-            longest = max(self._stalls.time_without_them(*span) for span in pairwise(self._beats))
-            with check_of_time():
+            longest = max(self._stalls.elapsed_without_stalls(*span) for span in pairwise(self._beats))
+            with timing_check():
                 assert longest < self._max_stall, f"the loop stood still for {longest:.3f} s"

@@ -9,8 +9,8 @@ import pytest
 import redbolt.asyncio
 from redbolt import NodesUnavailable
 from tests.support.clients import SLACK
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 ITERATION_TIME = 0.02  # seconds for which each loop iteration blocks
 NODE_TIMEOUT = 0.1
@@ -56,7 +56,7 @@ def test_loop_connects_even_if_each_iteration_outlasts_the_node_timeout(valkey, 
         url = f"redis://{valkey.host}:{valkey.port}/1"  # selecting a database requires a handshake
         lock = redbolt.asyncio.Lock(url, "order", engine=engine_kind, node_timeout=NODE_TIMEOUT)
         async with busy_loop(2 * NODE_TIMEOUT):
-            with check_of_time(NodesUnavailable):
+            with timing_check(NodesUnavailable):
                 assert await lock.acquire(blocking=False)
                 await lock.release()
 

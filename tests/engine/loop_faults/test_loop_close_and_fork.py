@@ -15,16 +15,16 @@ from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
 from tests.engine.loop_faults.helpers import LONG_TIMEOUT
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.event_loops import (
-    Asked,
-    Asker,
-    gone,
-    leave_open,
+    LoopClient,
+    LoopRequest,
+    eventually_async,
     on_loop,
-    soon,
-    turns,
+    run_and_leave_open,
+    run_loop_iterations,
+    wait_until_keys_gone,
 )
 from tests.support.faults import paused
-from tests.support.requests import KEY, TOKEN, InBackground, causes, said
+from tests.support.requests import KEY, TOKEN, InBackground, causes, node_votes
 
 # ---- closing ----
 
@@ -33,59 +33,59 @@ from tests.support.requests import KEY, TOKEN, InBackground, causes, said
 async def test_closing_loop_connections_ends_running_requests(engine_of, valkeys, loop_kind: str) -> None:
     servers = list(valkeys)[:3]
     engine = engine_of(*urls_of(servers))
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.ask(EXISTS, quorum=3)
     with paused(*servers):
         sent = client.attempt(b"sent", b"sent", limit=LONG_TIMEOUT)
         release = client.ask(RELEASE, b"dropped", limit=LONG_TIMEOUT)
-        await turns(2)
+        await run_loop_iterations(2)
         unsent = client.attempt(b"unsent", b"unsent", limit=LONG_TIMEOUT)
-        client.line.close()
+        client.connections.close()
         for request in (sent, release, unsent):
             votes = await asyncio.wait_for(request, 5 * SLACK)
-            assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT] * 3)
+            assert (votes.verdict, node_votes(votes)) == (UNDECIDED, [FAULT] * 3)
             assert set(causes(votes)) == {"closed"}
-        assert not client.host.heard
+        assert not client.adapter.watched
         client.cancel(sent)
-    await gone(servers)
+    await wait_until_keys_gone(servers)
 
 
 @on_loop
 async def test_closing_loop_connections_while_they_connect_leaves_no_key(engine_of, valkey) -> None:
     engine = engine_of(valkey.url, "redis://no-such-name.invalid:1")
     for count in range(4):
-        client = Asker(engine)
+        client = LoopClient(engine)
         request = client.attempt(quorum=2, limit=LONG_TIMEOUT)
-        await turns(count)
+        await run_loop_iterations(count)
         client.close()
         assert (await request).verdict == UNDECIDED
-        await gone([valkey])
+        await wait_until_keys_gone([valkey])
 
 
 @on_loop
 async def test_loop_connections_can_be_closed_in_a_result_callback(engine_of, valkey) -> None:
     """The callback of a result may close the connections."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     requests = [client.attempt(b"%d" % number, b"%d" % number) for number in range(3)]
-    requests[0].future.add_done_callback(lambda _: client.line.close())
+    requests[0].future.add_done_callback(lambda _: client.connections.close())
     for request in requests:
         await request
     for request in requests:
         client.cancel(request)
-    await gone([valkey])
+    await wait_until_keys_gone([valkey])
 
 
 def test_loop_connections_can_be_closed_after_their_loop(engine_of, valkey, loop_kind: str) -> None:
     """The connections may be closed after their loop."""
-    leftovers: list[Asker] = []
+    leftovers: list[LoopClient] = []
 
     async def main() -> None:
-        client = Asker(engine_of(valkey.url))
+        client = LoopClient(engine_of(valkey.url))
         client.attempt(limit=LONG_TIMEOUT).future.add_done_callback(lambda _: None)
         leftovers.append(client)
 
     with paused(valkey):
-        leave_open(main, loop_kind)
+        run_and_leave_open(main, loop_kind)
         leftovers[0].close()
     eventually(lambda: not raw(valkey, "EXISTS", KEY), 3, "the key is gone")
 
@@ -94,16 +94,16 @@ def test_loop_connections_can_be_closed_after_their_loop(engine_of, valkey, loop
 async def test_loop_connections_can_be_closed_by_another_thread(engine_of, valkey) -> None:
     """A finalizer may close the connections from any thread."""
     for number in range(5):
-        client = Asker(engine_of(valkey.url))
+        client = LoopClient(engine_of(valkey.url))
         granted = client.attempt(b"%d" % number)
         await granted
         running = client.attempt(b"other %d" % number, limit=LONG_TIMEOUT)
-        InBackground(client.line.close).result()
+        InBackground(client.connections.close).result()
         await asyncio.wait_for(asyncio.wait([running.future]), 5 * SLACK)
         InBackground(lambda client=client, granted=granted: client.cancel(granted)).result()  # type: ignore[misc]
-        await soon(lambda client=client: not client.host.heard)  # type: ignore[misc]
-        await turns()
-    await gone([valkey])
+        await eventually_async(lambda client=client: not client.adapter.watched)  # type: ignore[misc]
+        await run_loop_iterations()
+    await wait_until_keys_gone([valkey])
 
 
 @on_loop
@@ -111,10 +111,10 @@ async def test_closing_loop_connections_in_another_thread_does_not_affect_other_
     engine_of, valkey
 ) -> None:
     """The loop may be blocked for a while, and another socket may get the same descriptor number."""
-    client = Asker(engine_of(valkey.url))
+    client = LoopClient(engine_of(valkey.url))
     await client.ask(EXISTS)
-    fd = client.host.heard[0][0]
-    InBackground(client.line.close).result()
+    fd = client.adapter.watched[0][0]
+    InBackground(client.connections.close).result()
     time.sleep(0.05)
     with ExitStack() as stack:
         ours, theirs = (stack.enter_context(end) for end in socket.socketpair())
@@ -123,7 +123,7 @@ async def test_closing_loop_connections_in_another_thread_does_not_affect_other_
         loop = asyncio.get_running_loop()
         received = loop.create_future()
         loop.add_reader(ours, lambda: None if received.done() else received.set_result(ours.recv(10)))
-        await turns()
+        await run_loop_iterations()
         theirs.send(b"x")
         try:
             assert await asyncio.wait_for(received, 1.0 * SLACK) == b"x"
@@ -142,7 +142,7 @@ async def test_a_forked_child_cannot_use_the_loop_connections_of_its_parent(
     unaffected.
     """
     engine = engine_of(valkey.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
     held = client.attempt()
     await held
     running = client.attempt(b"other")
@@ -162,9 +162,9 @@ async def test_a_forked_child_cannot_use_the_loop_connections_of_its_parent(
         assert (await client.ask(RELEASE, TOKEN, key=key)).deleted == 1
 
 
-def run_child_checks(client: Asker, held: Asked, running: Asked, url: str) -> int:
+def run_child_checks(client: LoopClient, held: LoopRequest, running: LoopRequest, url: str) -> int:
     """Return the number of the check that failed, or 0."""
-    line = client.line
+    line = client.connections
     calls: list[Callable[[], object]] = [
         lambda: client.attempt(b"child"),
         lambda: client.ask(EXISTS),

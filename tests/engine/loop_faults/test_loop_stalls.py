@@ -16,17 +16,17 @@ from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
-    Asker,
-    gone,
+    LoopClient,
+    close_client_and_engine,
+    eventually_async,
     on_loop,
-    retire,
-    soon,
-    turns,
+    run_loop_iterations,
+    wait_until_keys_gone,
 )
 from tests.support.faults import paused
-from tests.support.requests import KEY, TOKEN, by_name, causes, said
+from tests.support.requests import KEY, TOKEN, by_command, causes, node_votes
 from tests.support.resp import OK, PONG
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import (
     expect,
     expect_end,
@@ -36,7 +36,7 @@ from tests.support.steps import (
     serve,
     wait,
 )
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 SHORT_TIMEOUT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
 SKIPPED_MESSAGE = "left out until it answers again"
@@ -54,7 +54,7 @@ def never_reply(argv: object) -> None:
 async def test_paused_node_delays_requests_by_at_most_one_timeout(engine_of, valkeys, loop_kind: str) -> None:
     """Requests that reach their quorum without the node do not wait; those that need all nodes wait once."""
     engine = engine_of(*urls_of(valkeys))
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.ask(EXISTS, quorum=5)
     with paused(valkeys[1]):
         async with LoopHeartbeat():
@@ -63,49 +63,49 @@ async def test_paused_node_delays_requests_by_at_most_one_timeout(engine_of, val
                 votes = await client.attempt(token=None, limit=LONG_TIMEOUT)
                 assert (votes.verdict, votes.yes) == (GRANTED, 3)
                 assert (await client.ask(RELEASE, votes.token, limit=LONG_TIMEOUT)).verdict == GRANTED
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < LONG_TIMEOUT / 2
             votes = await client.attempt(token=None, quorum=5, limit=SHORT_TIMEOUT)
-            assert (votes.verdict, said(votes)[1]) == (UNDECIDED, FAULT)
+            assert (votes.verdict, node_votes(votes)[1]) == (UNDECIDED, FAULT)
             assert causes(votes)[1] == f"no answer within {round(SHORT_TIMEOUT * SLACK * 1000)} ms"
-            with check_of_time():
+            with timing_check():
                 assert engine.unavailable() == 0b00010
             started = time.monotonic()
             for _ in range(5):
                 votes = await client.attempt(token=None, quorum=5, limit=LONG_TIMEOUT)
-                with check_of_time():
-                    assert said(votes) == [YES, FAULT, YES, YES, YES]
+                with timing_check():
+                    assert node_votes(votes) == [YES, FAULT, YES, YES, YES]
                     assert causes(votes)[1].startswith(SKIPPED_MESSAGE)
-            with check_of_time():
+            with timing_check():
                 assert time.monotonic() - started < LONG_TIMEOUT / 2
-    await soon(lambda: engine.unavailable() == 0)
+    await eventually_async(lambda: engine.unavailable() == 0)
     votes = await client.attempt(token=None, quorum=5)
-    with check_of_time():
+    with timing_check():
         assert votes.verdict == GRANTED, causes(votes)
     await client.ask(RELEASE, votes.token, quorum=5)
-    await gone(valkeys)
+    await wait_until_keys_gone(valkeys)
 
 
 @on_loop
 async def test_request_timeouts_follow_the_library_clock(engine_of, clock) -> None:
     """Each request ends at its own deadline, regardless of the order in which the requests started."""
     with ScriptedNode(answer=never_reply) as node:
-        client = Asker(engine_of(node.url))
+        client = LoopClient(engine_of(node.url))
         first, second = client.attempt(limit=100.0), client.attempt(b"other", b"other", limit=50.0)
         read = client.ask(EXISTS, limit=75.0)
-        await soon(lambda: len(node.received()) == 3)
+        await eventually_async(lambda: len(node.received()) == 3)
         for next_to_expire in (second, read, first):
-            await turns()
+            await run_loop_iterations()
             assert not next_to_expire.future.done()
             clock(26.0 * SLACK if next_to_expire is not second else 51.0 * SLACK)
             votes = await asyncio.wait_for(next_to_expire, 5 * SLACK)
-            assert (votes.verdict, said(votes)) == (UNDECIDED, [FAULT])
+            assert (votes.verdict, node_votes(votes)) == (UNDECIDED, [FAULT])
 
 
 @on_loop
 async def test_setting_the_clock_back_does_not_time_out_requests(engine_of, clock) -> None:
-    with ScriptedNode(answer=by_name(SET=OK)) as node:
-        client = Asker(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=OK)) as node:
+        client = LoopClient(engine_of(node.url))
         await client.attempt()
         clock(-5.0)
         assert (await client.attempt()).verdict == GRANTED
@@ -120,21 +120,21 @@ async def test_blocked_loop_does_not_mark_nodes_as_unresponsive(
 ) -> None:
     """Replies that arrived while the loop was blocked count, even if it reads them after the timeout."""
     with ExitStack() as stack:
-        nodes = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(3)]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(3)]
         engine = engine_of(*urls_of(nodes))
-        client = Asker(engine)
+        client = LoopClient(engine)
         await client.attempt(quorum=3)
         for number in range(3):
             request = client.attempt(token=b"%d" % number, quorum=3, limit=0.2)
             if not blocks_before_flush:
-                await turns(1)
+                await run_loop_iterations(1)
             time.sleep(0.3 * SLACK)
             votes = await request
-            with check_of_time():
+            with timing_check():
                 assert (votes.verdict, votes.yes) == (GRANTED, 3), causes(votes)
                 assert engine.unavailable() == 0
                 assert not engine.pending(b"%d" % number)
-        with check_of_time():
+        with timing_check():
             assert [len(node.peers) for node in nodes] == [1, 1, 1]
 
 
@@ -142,16 +142,16 @@ async def test_blocked_loop_does_not_mark_nodes_as_unresponsive(
 @on_loop
 async def test_loop_blocked_while_connecting_does_not_mark_nodes_as_unavailable(engine_of, valkeys) -> None:
     engine = engine_of(*urls_of(valkeys))
-    client = Asker(engine)
+    client = LoopClient(engine)
     for _ in range(2):
         request = client.attempt(token=None, quorum=5, limit=0.2)
         time.sleep(0.3 * SLACK)
         votes = await request
-        with check_of_time():
+        with timing_check():
             assert engine.unavailable() == 0
         if votes.verdict == GRANTED:
             break
-    with check_of_time():
+    with timing_check():
         assert votes.verdict == GRANTED, causes(votes)
     await client.ask(RELEASE, votes.token, quorum=5)
 
@@ -167,11 +167,11 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
     proceed = threading.Event()
     first = [
         expect("SET"), expect("EVAL"), expect(), expect("EVAL"), wait(proceed), send(OK, b":1\r\n" * 3),
-        serve(by_name(SET=OK, EVAL=b":0\r\n", DELIFEQ=b":0\r\n")),
+        serve(by_command(SET=OK, EVAL=b":0\r\n", DELIFEQ=b":0\r\n")),
     ]  # fmt: skip
     with ScriptedNode(first, answer=never_reply) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         assert (await client.attempt(limit=short)).verdict == UNDECIDED
         async with LoopHeartbeat():
             for _ in range(10):
@@ -181,11 +181,11 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
             assert causes(await client.ask(EXTEND, TOKEN, b"5000", limit=LONG_TIMEOUT))[0].startswith(
                 SKIPPED_MESSAGE
             )
-            assert said(await client.ask(RELEASE, b"held", limit=short)) == [FAULT]
-            client.line.undo(KEY, b"discarded")
+            assert node_votes(await client.ask(RELEASE, b"held", limit=short)) == [FAULT]
+            client.connections.undo(KEY, b"discarded")
         proceed.set()
-        with check_of_time():
-            await soon(lambda: engine.unavailable() == 0)
+        with timing_check():
+            await eventually_async(lambda: engine.unavailable() == 0)
             assert (await client.attempt(token=b"next")).verdict == GRANTED
             tokens = [b"SET", TOKEN, b"held", b"discarded", b"next"]
             on_first_connection = [command for command in node.received() if command.connection == 0]
@@ -195,7 +195,7 @@ async def test_loop_connections_send_only_deletes_to_an_unresponsive_node(engine
                 token in command.argv
                 for token, command in zip(tokens[1:], on_first_connection[1:], strict=True)
             )
-        retire(client)
+        close_client_and_engine(client)
 
 
 @pytest.mark.timing
@@ -206,31 +206,31 @@ async def test_loop_connections_replace_an_unresponsive_connection(engine_of, cl
     """
     proceed = threading.Event()
     first = [expect("SET"), expect("EVAL"), expect_end(), wait(proceed), hang_up()]
-    with ScriptedNode(first, answer=by_name(PING=PONG, SET=OK, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(PING=PONG, SET=OK, EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         request = client.attempt(limit=SHORT_TIMEOUT, lease=60)
-        await soon(lambda: node.received("SET"))
-        fd = client.host.heard[0][0]
+        await eventually_async(lambda: node.received("SET"))
+        fd = client.adapter.watched[0][0]
         await request
-        await soon(lambda: node.received("EVAL"))
+        await eventually_async(lambda: node.received("EVAL"))
         clock(1.0 * SLACK)
-        await soon(lambda: (0, fd, 0) in client.host.listens)
-        await soon(lambda: engine.unavailable() == 0)
+        await eventually_async(lambda: (0, fd, 0) in client.adapter.listen_calls)
+        await eventually_async(lambda: engine.unavailable() == 0)
         assert {command.name for command in node.received() if command.connection > 0} <= {
             "PING",
             "EXISTS",
             "EVAL",
         }
-        await soon(lambda: len(node.received("EVAL")) == 2)
+        await eventually_async(lambda: len(node.received("EVAL")) == 2)
         proceed.set()
-        await soon(lambda: not engine.pending(TOKEN))
+        await eventually_async(lambda: not engine.pending(TOKEN))
         assert (await client.attempt(token=b"next")).verdict == GRANTED
         of_token = [
             (command.name, command.connection) for command in node.received() if TOKEN in command.argv
         ]
         assert of_token[:3] == [("SET", 0), ("EVAL", 0), ("EVAL", of_token[2][1])]
-        retire(client)
+        close_client_and_engine(client)
 
 
 # ---- full send buffers ----
@@ -245,18 +245,18 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
     attempts are undone, and all others get replies when the server resumes.
     """
     engine = engine_of(valkey.url)
-    client = Asker(engine)
+    client = LoopClient(engine)
     await client.ask(EXISTS)
-    shrink_send_buffer(client.host.heard[0][0])
+    shrink_send_buffer(client.adapter.watched[0][0])
     tokens = [b"%d" % number + b"t" * 60_000 for number in range(75)]
     with paused(valkey):
         async with LoopHeartbeat():
             requests = []
             for token in tokens:
                 requests.append(client.attempt(token[:3], token, limit=LONG_TIMEOUT))
-                await turns(1)
+                await run_loop_iterations(1)
             timed_out = await client.attempt(b"hasty", limit=SHORT_TIMEOUT)
-            with check_of_time():
+            with timing_check():
                 assert (causes(timed_out), timed_out.maybe_written) == (
                     [f"no answer within {250 * SLACK:.0f} ms"],
                     0,
@@ -265,11 +265,11 @@ async def test_a_full_send_buffer_neither_blocks_the_loop_nor_loses_a_queued_com
             for request in requests[:3] + requests[-3:]:
                 client.cancel(request)
     for request in requests[3:-3]:
-        with check_of_time():
+        with timing_check():
             assert (await request).verdict == GRANTED
     keys = sorted(request.votes.token[:3] for request in requests[3:-3])
-    await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
-    await soon(lambda: not any(engine.pending(request.votes.token) for request in requests))
+    await eventually_async(lambda: sorted(raw(valkey, "KEYS", "*")) == keys)
+    await eventually_async(lambda: not any(engine.pending(request.votes.token) for request in requests))
 
 
 def shrink_send_buffer(fd: int) -> None:
@@ -280,11 +280,11 @@ def shrink_send_buffer(fd: int) -> None:
 
 @on_loop
 async def test_a_silent_connection_is_not_used_once_its_node_answers_on_another(engine_of) -> None:
-    with ScriptedNode([serve(lambda argv: None)], answer=by_name(), background=handshake) as node:
+    with ScriptedNode([serve(lambda argv: None)], answer=by_command(), background=handshake) as node:
         engine = engine_of(node.url)
-        client = Asker(engine)
+        client = LoopClient(engine)
         assert (await client.ask(EXISTS, limit=0.2)).verdict == UNDECIDED
-        await soon(lambda: not engine.unavailable())
+        await eventually_async(lambda: not engine.unavailable())
         assert (await client.ask(EXISTS, limit=30)).verdict == REFUSED
         client.close()
         engine.close()

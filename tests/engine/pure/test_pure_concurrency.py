@@ -14,9 +14,9 @@ from redbolt._pure import Engine, node_state
 from redbolt._redis.quorum import YES
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import eventually, fd_count
-from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_name, said
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import expect, ignore_rest, send, wait
 
 # ---- connection sets and threads ----
@@ -34,7 +34,7 @@ def test_undo_is_queued_behind_an_unsent_write_of_the_same_token(monkeypatch: py
         expect("EVAL"),
         send(b":1\r\n"),
     ]
-    with ScriptedNode([*script, ignore_rest()], answer=by_name(AUTH=OK)) as node:
+    with ScriptedNode([*script, ignore_rest()], answer=by_command(AUTH=OK)) as node:
         engine = engine_of(node.url.replace("//", "//:secret@"))
         first = InBackground(lambda: attempt(engine))
         eventually(lambda: node.received("AUTH"))
@@ -42,7 +42,7 @@ def test_undo_is_queued_behind_an_unsent_write_of_the_same_token(monkeypatch: py
         time.sleep(0.02)
         assert engine.pending(TOKEN)
         proceed.set()
-        assert said(first.result()) == [YES]
+        assert node_votes(first.result()) == [YES]
         eventually(lambda: not engine.pending(TOKEN))
         assert [command.name for command in node.received() if TOKEN in command.argv] == ["SET", "EVAL"]
         engine.close()

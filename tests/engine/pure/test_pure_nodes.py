@@ -20,11 +20,20 @@ from tests.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.ports import free_port
 from tests.support.processes import needs_full_backlog
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+)
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import expect, expect_end, send, wait
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 # ---- nodes that fail and recover ----
 
@@ -32,11 +41,11 @@ from tests.support.time_checks import check_of_time
 def test_a_dead_node_leaves_no_maintenance_scheduled(valkey: Any) -> None:
     engine = engine_of(valkey.url)
     attempt(engine)
-    ask(engine, RELEASE, TOKEN)
+    send_request(engine, RELEASE, TOKEN)
     valkey.kill()
     time.sleep(0.003)  # idle long enough that the connection is checked before the next send
     for _ in range(3):
-        assert said(attempt(engine)) == [FAULT]
+        assert node_votes(attempt(engine)) == [FAULT]
     eventually(lambda: engine._pool.maintenance.due_ns == NEVER)
     valkey.start()
 
@@ -58,16 +67,16 @@ def test_the_watchdog_sleeps_while_nothing_is_outstanding(
     started = time.monotonic()
     for _ in range(300):
         votes = attempt(engine, KEY, None, limit=0.05)
-        with check_of_time():
+        with timing_check():
             assert votes.verdict == GRANTED
-        ask(engine, RELEASE, votes.token, limit=0.05)
+        send_request(engine, RELEASE, votes.token, limit=0.05)
     spent = time.monotonic() - started
-    with check_of_time():
+    with timing_check():
         assert len(wake_ups) <= spent / 0.05 + 3, "once per node limit is enough"
     eventually(lambda: WATCHDOG._next_due() == NEVER)
     wake_ups.clear()
     time.sleep(0.15)
-    with check_of_time():
+    with timing_check():
         assert not wake_ups
 
 
@@ -120,7 +129,7 @@ def test_extend_is_not_retried_after_a_release() -> None:
     ]
     with ScriptedNode(script) as node:
         engine = warmed_up(engine_of(node.url), EXTEND)
-        assert said(ask(engine, EXTEND, TOKEN, b"5000", limit=0.02)) == [FAULT]
+        assert node_votes(send_request(engine, EXTEND, TOKEN, b"5000", limit=0.02)) == [FAULT]
         eventually(lambda: node.received("SET"))
         engine.undo(KEY, TOKEN)
         eventually(lambda: node.received("EVAL"))
@@ -154,7 +163,7 @@ def test_a_hanging_name_lookup_does_not_delay_other_nodes(
     assert attempt(engine).verdict == GRANTED
     votes = attempt(engine, b"all", None, quorum=3, limit=0.05)
     assert causes(votes)[2] == f"no connection within {round(50 * SLACK)} ms"
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < 5 * SLACK
     proceed.set()
     eventually(lambda: attempt(engine, b"again", b"again", quorum=3).verdict == GRANTED)
@@ -186,9 +195,9 @@ def test_all_addresses_of_a_host_name_are_tried_in_one_request(
 
     monkeypatch.setattr(resolve, "_getaddrinfo", multi_address_lookup)
     engine = engine_of(f"redis://localhost:{valkey.port}")
-    assert said(attempt(engine)) == [YES]
+    assert node_votes(attempt(engine)) == [YES]
     engine.close()
-    assert said(ask(engine, EXISTS)) == [YES]
+    assert node_votes(send_request(engine, EXISTS)) == [YES]
     assert len(lookups) == 2, "one lookup for each connection"
 
 
@@ -197,7 +206,7 @@ def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, mon
     """The resolver's thread takes no lock, so it may run between the check of a connection and its use."""
     engine = engine_of(*(node.url for node in valkeys[:count]))
     attempt(engine, quorum=count)
-    ask(engine, RELEASE, TOKEN, quorum=count)
+    send_request(engine, RELEASE, TOKEN, quorum=count)
     old = [conn for conn in engine._pool.connections if conn.state == READY]
     acquire = PREPARED[ACQUIRE.index]
     [pack] = acquire.packers
@@ -212,7 +221,7 @@ def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, mon
     monkeypatch.setattr(acquire, "packers", (move_and_pack,))
     attempt(engine, quorum=count)
 
-    assert ask(engine, RELEASE, TOKEN, quorum=count).deleted == count
+    assert send_request(engine, RELEASE, TOKEN, quorum=count).deleted == count
     assert [conn.is_wrong_server for conn in old] == [True] * count
 
 
@@ -229,7 +238,7 @@ def test_connect_is_retried_while_a_unix_sockets_backlog_is_full(socket_path: st
         accepted.append(listener.accept()[0])
         accepted[1].recv(1000)
         accepted[1].sendall(OK)
-        assert said(asking.result()) == [YES]
+        assert node_votes(asking.result()) == [YES]
         engine.close()
         for one in accepted:
             one.close()

@@ -12,9 +12,18 @@ from redbolt._redis.commands import ACQUIRE, RELEASE
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.engine.pure.helpers import engine_of, now
 from tests.support.clients import raw
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, causes, said, warmed_up
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    causes,
+    node_votes,
+    send_request,
+    warmed_up,
+)
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import handshake
 
 UNDO = undo_for(PREPARED[RELEASE.index], (KEY, TOKEN))
@@ -24,7 +33,7 @@ def connected_engine(url):
     """Return an engine whose node has answered an attempt and a release, and its connection."""
     engine = warmed_up(engine_of(url), RELEASE)
     attempt(engine)
-    ask(engine, RELEASE, TOKEN)
+    send_request(engine, RELEASE, TOKEN)
     (conn,) = engine._pool.connections
     return engine, conn
 
@@ -59,9 +68,9 @@ def test_variant_counts_as_proven_only_after_it_succeeds_on_the_connection():
         attempt(engine)
         (conn,) = engine._pool.connections
 
-        ask(engine, RELEASE, TOKEN)
+        send_request(engine, RELEASE, TOKEN)
         assert not conn.verified_variants
-        ask(engine, RELEASE, TOKEN)
+        send_request(engine, RELEASE, TOKEN)
 
         assert conn.verified_variants & PREPARED[RELEASE.index].variant_bits[0]
         engine.close()
@@ -70,9 +79,9 @@ def test_variant_counts_as_proven_only_after_it_succeeds_on_the_connection():
 def test_last_element_of_a_push_is_not_mistaken_for_a_grant():
     with scripted_node(OK + b">2\r\n+invalidate\r\n") as node:
         engine, _ = connected_engine(node.url)
-        assert said(attempt(engine, token=b"odd")) == [YES]
+        assert node_votes(attempt(engine, token=b"odd")) == [YES]
 
-        assert said(attempt(engine, limit=0.06)) == [FAULT]  # its +OK completes the push
+        assert node_votes(attempt(engine, limit=0.06)) == [FAULT]  # its +OK completes the push
         engine.close()
 
 
@@ -106,7 +115,7 @@ def test_release_cancels_an_undo_retry_scheduled_during_the_request(valkey):
     engine, conn = connected_engine(valkey.url)
     after_next_send(conn, lambda: conn.node.failed_undos.update({UNDO: (NEVER, NEVER)}))
 
-    assert said(ask(engine, RELEASE, TOKEN)) == [YES]
+    assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
     assert not conn.node.failed_undos
 
 

@@ -19,26 +19,33 @@ from redbolt._base.clock import now_ns
 from redbolt._holders import loss_notifier as losses
 from redbolt.lease import Lease
 from redbolt.local import LocalNodes
-from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.all_nodes import ask_all
+from tests.support.actors import Actors, each_api, each_api_and_loop
+from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import E
+from tests.support.deployments import (
+    FOREIGN_OWNER,
+    LOCK_TYPES,
+    NAME,
+    Deployment,
+    ProxiedDeployment,
+    stable_count,
+)
+from tests.support.faults import TOLERANCE
 from tests.support.monitor import Monitor
-from tests.support.renewing import (
-    LIMIT,
-    age,
-    all_answered,
-    count,
-    is_young,
+from tests.support.renewed_locks import (
+    NODE_TIMEOUT,
+    control_locks,
+    has_full_ttl,
     lease_of,
-    once_more,
-    renewed,
-    witnesses,
+    make_renewed_lock,
+    renewal_count,
+    shorten_ttl,
+    wait_for_all_nodes,
+    wait_for_renewal,
 )
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import AnyLock, Stay, Waiters, nothing_left, token_on, writes
-from tests.support.waiting import LOCK_TYPES, NAME, OWNER, Cut, Deployment, settled
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import AnyLock, HeldSection, Waiters, assert_no_keys_left, token_on, write_commands
 
 GONE = "its token is gone from the servers"
 UNANSWERED = "no quorum of nodes answered a renewal in time"
@@ -50,9 +57,9 @@ VALIDITY = 30 * 0.99 - 0.002
 @pytest.fixture(params=LOCK_TYPES)
 def deployment(
     request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors
-) -> Iterator[Cut]:
+) -> Iterator[ProxiedDeployment]:
     """The servers of a lock, for each API class."""
-    with Cut(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
+    with ProxiedDeployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as made:
         yield made
 
 
@@ -70,7 +77,7 @@ class LossRecorder:
     def single_call(self) -> tuple[Lease, str]:
         """Wait for the call, and check that it is the only one."""
         eventually(lambda: self.calls, what="on_lost is called")
-        assert settled(lambda: len(self.calls)) == 1
+        assert stable_count(lambda: len(self.calls)) == 1
         return self.calls[0]
 
 
@@ -95,7 +102,7 @@ def assert_no_errors(
 
 
 def delete_key(deployment: Deployment) -> None:
-    ask_all(deployment.servers, "DEL", NAME)
+    run_on_all(deployment.servers, "DEL", NAME)
 
 
 def overwrite_token(deployment: Deployment) -> None:
@@ -106,7 +113,7 @@ LOSS_MODES: dict[str, tuple[Callable[[Any], None], str, float]] = {
     # how the lease is lost, the reported reason, and when it is reported, in seconds after the grant
     "deleted": (delete_key, GONE, 10.1),
     "somebody else's": (overwrite_token, GONE, 10.1),
-    "cut": (Cut.cut, UNANSWERED, VALIDITY - 1.5),
+    "cut": (ProxiedDeployment.disconnect, UNANSWERED, VALIDITY - 1.5),
 }
 
 
@@ -128,14 +135,14 @@ def lose_lease(
 # ---- how a loss is reported ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 @pytest.mark.parametrize("mode", LOSS_MODES)
 def test_a_loss_is_reported_before_the_validity_ends(
-    deployment: Cut, actors: Actors, clock, assert_no_errors: Callable[[], bool], mode: str
+    deployment: ProxiedDeployment, actors: Actors, clock, assert_no_errors: Callable[[], bool], mode: str
 ) -> None:
     """Other libraries did not report a loss (Redisson 4698), or the process ended (node-redlock 283)."""
     on_lost, reason = LossRecorder(), LOSS_MODES[mode][1]
-    lock = renewed(deployment, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     lost = lock.lost
@@ -168,15 +175,17 @@ def test_a_loss_is_reported_before_the_validity_ends(
             assert not lock.lost.is_set()
     if mode == "somebody else's":
         assert (
-            OWNER in str(token_on(deployment.servers[0]))
+            FOREIGN_OWNER in str(token_on(deployment.servers[0]))
             or token_on(deployment.servers[0]) == b"somebody else's"
         )
 
 
 @pytest.mark.parametrize("mode", LOSS_MODES)
-def test_exception_in_a_with_block_takes_precedence_over_lock_lost(deployment: Cut, clock, mode: str) -> None:
+def test_exception_in_a_with_block_takes_precedence_over_lock_lost(
+    deployment: ProxiedDeployment, clock, mode: str
+) -> None:
     with pytest.raises(ZeroDivisionError) as caught:
-        with renewed(deployment) as lock:
+        with make_renewed_lock(deployment) as lock:
             lease = lease_of(lock)
             lose_lease(deployment, mode, clock, lock)
             assert lease.lost.wait(5 * SLACK)
@@ -188,23 +197,23 @@ def test_exception_in_a_with_block_takes_precedence_over_lock_lost(deployment: C
 
 @pytest.mark.parametrize("mode", LOSS_MODES)
 def test_waiter_is_not_notified_when_the_holder_loses_its_lease(
-    deployment: Cut, clock, assert_no_errors: Callable[[], bool], mode: str
+    deployment: ProxiedDeployment, clock, assert_no_errors: Callable[[], bool], mode: str
 ) -> None:
     """The waiter acquires the lock, or its own acquire fails. It is not notified of the holder's loss."""
     on_lost = LossRecorder()
-    holder = renewed(deployment)
+    holder = make_renewed_lock(deployment)
     holder.acquire()
     # Nodes that are disconnected during a handshake may seem to lack notifications: the waiter polls then.
-    queue, stay = Waiters(lambda: renewed(deployment, on_lost=on_lost, sleep=0.1)), Stay()
+    queue, stay = Waiters(lambda: make_renewed_lock(deployment, on_lost=on_lost, sleep=0.1)), HeldSection()
     waiting = queue.join(0, inside=stay)
-    queue.listens()
+    queue.wait_until_listening()
     lose_lease(deployment, mode, clock, holder)
     assert holder.lost.wait(5 * SLACK)
     with pytest.raises(LockLost):
         holder.release()
     if mode == "somebody else's":
         deployment.free()
-    deployment.heal()
+    deployment.clear_faults()
     try:
         lease = stay.inside()
     except AssertionError:
@@ -215,38 +224,41 @@ def test_waiter_is_not_notified_when_the_holder_loses_its_lease(
         assert lease.held
         stay.leave()
         assert queue.end() == [True]
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
     assert on_lost.calls == []
 
 
-def test_lost_lock_can_be_acquired_again_and_is_renewed(deployment: Cut, clock) -> None:
+def test_lost_lock_can_be_acquired_again_and_is_renewed(deployment: ProxiedDeployment, clock) -> None:
     """In other libraries one failed renewal stopped all later ones (Redisson 2515, RedLock.net 93)."""
     on_lost = LossRecorder()
-    lock = renewed(deployment, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, on_lost=on_lost)
     for round_ in range(1, 4):
         lock.acquire()
         first = lease_of(lock)
         lose_lease(deployment, "cut", clock, lock)
         eventually(lambda: len(on_lost.calls) == round_)  # noqa: B023
         assert not lock.held
-        deployment.heal()
+        deployment.clear_faults()
         delete_key(deployment)
         eventually(lambda: lock.acquire(blocking_timeout=1) or lock.held, 10)
         lease = lease_of(lock)
         assert lease is not first
         for number in (1, 2):
-            age(deployment)
+            shorten_ttl(deployment)
             clock(10.1)
-            once_more(lease, number)
-            eventually(lambda: is_young(deployment))
+            wait_for_renewal(lease, number)
+            eventually(lambda: has_full_ttl(deployment))
         assert lock.held
         assert not lock.lost.is_set()
         lock.release()
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
 
 
 def test_failing_on_lost_callback_is_logged_and_other_callbacks_still_run(
-    deployment: Cut, clock, assert_no_errors: Callable[[], bool], caplog: pytest.LogCaptureFixture
+    deployment: ProxiedDeployment,
+    clock,
+    assert_no_errors: Callable[[], bool],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     on_lost = LossRecorder()
 
@@ -259,7 +271,7 @@ def test_failing_on_lost_callback_is_logged_and_other_callbacks_still_run(
         raise ZeroDivisionError
 
     locks = [
-        renewed(deployment, name=f"name {i}", on_lost=call)
+        make_renewed_lock(deployment, name=f"name {i}", on_lost=call)
         for i, call in enumerate([raise_system_exit, on_lost, raise_error, on_lost])
     ]
     leases = []
@@ -277,10 +289,10 @@ def test_failing_on_lost_callback_is_logged_and_other_callbacks_still_run(
     for lock in locks:
         with pytest.raises(LockLost):
             lock.release()
-    assert settled(lambda: len(on_lost.calls)) == 4
+    assert stable_count(lambda: len(on_lost.calls)) == 4
 
 
-def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut, clock) -> None:
+def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: ProxiedDeployment, clock) -> None:
     """Another ``on_lost`` callback takes long, and meanwhile the last reference to the lease is dropped."""
     on_lost, inside, go_on = LossRecorder(), threading.Event(), threading.Event()
 
@@ -288,13 +300,13 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut,
         inside.set()
         go_on.wait(10 * SLACK)
 
-    first = renewed(deployment, name="first", on_lost=slow)
+    first = make_renewed_lock(deployment, name="first", on_lost=slow)
     first.acquire()
     for server in deployment.servers:
         raw(server, "DEL", "first")
     clock(10.1)
     assert inside.wait(5 * SLACK)
-    lock = renewed(deployment, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
     delete_key(deployment)
     clock(10.1)
@@ -309,65 +321,70 @@ def test_a_loss_is_reported_even_if_the_lock_is_dropped_at_once(deployment: Cut,
         first.release()
 
 
-@each_way
-def test_released_lease_is_never_reported_as_lost(deployment: Cut, clock) -> None:
+@each_api
+def test_released_lease_is_never_reported_as_lost(deployment: ProxiedDeployment, clock) -> None:
     on_lost = LossRecorder()
     for _ in range(20):
-        with renewed(deployment, on_lost=on_lost) as lock:
+        with make_renewed_lock(deployment, on_lost=on_lost) as lock:
             lost, lease = lock.lost, lease_of(lock)
         assert not lost.is_set()
-    nothing_left(deployment.servers)
-    with witnesses(deployment) as witness:
+    assert_no_keys_left(deployment.servers)
+    with control_locks(deployment) as witness:
         later = witness()
-        all_answered(later.lock)
+        wait_for_all_nodes(later.lock)
         clock(10.1)
-        later.sees_a_renewal()
-    assert count(lease) == 0
-    nothing_left(deployment.servers)
+        later.wait_until_renewed()
+    assert renewal_count(lease) == 0
+    assert_no_keys_left(deployment.servers)
     clock(30)
     assert not lost.is_set()
     assert lost.wait(0) is False
-    assert settled(lambda: len(on_lost.calls)) == 0
+    assert stable_count(lambda: len(on_lost.calls)) == 0
 
 
 # ---- waiting for a loss ----
 
 
-@each_way
+@each_api
 @pytest.mark.timing
-def test_lost_wait_returns_false_after_its_timeout(deployment: Cut, clock) -> None:
-    with renewed(deployment) as lock:
+def test_lost_wait_returns_false_after_its_timeout(deployment: ProxiedDeployment, clock) -> None:
+    with make_renewed_lock(deployment) as lock:
         waiting = InBackground(partial(lock.lost.wait, 25))  # its timeout starts during the waits below
         started = time.monotonic()
         assert lock.lost.wait(0) is False
         assert lock.lost.wait(0.1) is False
         took = time.monotonic() - started
         assert took >= 0.1
-        with check_of_time():
-            assert took < 0.1 + 2 * E
+        with timing_check():
+            assert took < 0.1 + 2 * TOLERANCE
         clock(10.1)
-        once_more(lock, 1)
+        wait_for_renewal(lock, 1)
         clock(10.1)
-        once_more(lock, 2)
+        wait_for_renewal(lock, 2)
         assert waiting.is_alive()
         clock(5)
         assert waiting.result() is False
-    assert renewed(deployment).lost.wait() is False
+    assert make_renewed_lock(deployment).lost.wait() is False
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("how", ["released", "handed on", "handed on by the servers", "released by another"])
 @pytest.mark.parametrize("renew", [True, False])
-def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: str, renew: bool) -> None:
+def test_a_release_wakes_the_threads_that_wait_for_a_loss(
+    deployment: ProxiedDeployment, how: str, renew: bool
+) -> None:
     if how == "released by another" and deployment.lock_type == "ReentrantLock":
         return
     options: dict[str, Any] = {"thread_local": False} if how == "released by another" else {}
-    lock = renewed(deployment, 20, renew=renew, **options)
+    lock = make_renewed_lock(deployment, 20, renew=renew, **options)
     lock.acquire()
     lost = lock.lost
     waiting = [InBackground(lost.wait) for _ in range(3)]
     waiting.append(InBackground(lambda: lost.wait(60)))
-    queue, stay = Waiters(lambda: renewed(deployment, 20 if how == "handed on" else 21)), Stay()
+    queue, stay = (
+        Waiters(lambda: make_renewed_lock(deployment, 20 if how == "handed on" else 21)),
+        HeldSection(),
+    )
     if how.startswith("handed on"):
         queue.join(0, inside=stay)
     time.sleep(0.02)
@@ -380,12 +397,12 @@ def test_a_release_wakes_the_threads_that_wait_for_a_loss(deployment: Cut, how: 
     assert lost.wait() is False
     stay.leave()
     queue.end()
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
-def test_a_loss_is_reported_between_handover_and_adoption(deployment: Cut, clock) -> None:
+def test_a_loss_is_reported_between_handover_and_adoption(deployment: ProxiedDeployment, clock) -> None:
     on_lost = LossRecorder()
-    lock = renewed(deployment, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock).hand_over()
     waiting = InBackground(lambda: lease.lost.wait())
@@ -395,13 +412,15 @@ def test_a_loss_is_reported_between_handover_and_adoption(deployment: Cut, clock
     assert on_lost.single_call() == (lease, GONE)
 
 
-@each_way
-def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, actors: Actors, clock) -> None:
+@each_api
+def test_only_the_adopting_lock_is_notified_of_a_loss(
+    deployment: ProxiedDeployment, actors: Actors, clock
+) -> None:
     before, on_lost = LossRecorder(), LossRecorder()
-    lock = renewed(deployment, on_lost=before)
+    lock = make_renewed_lock(deployment, on_lost=before)
     lock.acquire()
     lease = actors.do(lease_of(lock).hand_over)
-    other = renewed(deployment, on_lost=on_lost)
+    other = make_renewed_lock(deployment, on_lost=on_lost)
     other.adopt(lease)
     delete_key(deployment)
     clock(10.1)
@@ -416,17 +435,19 @@ def test_only_the_adopting_lock_is_notified_of_a_loss(deployment: Cut, actors: A
 
 @pytest.mark.timing
 @pytest.mark.parametrize("has_callback", [True, False])
-def test_unrenewed_lease_is_lost_when_its_validity_ends(deployment: Cut, clock, has_callback: bool) -> None:
+def test_unrenewed_lease_is_lost_when_its_validity_ends(
+    deployment: ProxiedDeployment, clock, has_callback: bool
+) -> None:
     on_lost = LossRecorder()
     options: dict[str, Any] = {"on_lost": on_lost} if has_callback else {}
-    lock = deployment.lock(timeout=30, node_timeout=LIMIT, **options)
+    lock = deployment.lock(timeout=30, node_timeout=NODE_TIMEOUT, **options)
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     waiting = InBackground(lambda: (lease.lost.wait(), now_ns()))
     eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
     with Monitor(deployment.servers[0]) as monitor:
         clock(VALIDITY - 0.5)
-        with check_of_time():
+        with timing_check():
             assert not lock.lost.is_set()
             assert lock.held
             assert waiting.is_alive()
@@ -438,28 +459,28 @@ def test_unrenewed_lease_is_lost_when_its_validity_ends(deployment: Cut, clock, 
         if has_callback:
             assert on_lost.single_call() == (lease, RAN_OUT)
             assert on_lost.times_ns[0] >= until
-            with check_of_time():
-                assert on_lost.times_ns[0] < until + (0.1 + 2 * E) * 1e9
-        assert writes(monitor.seen()) == []
+            with timing_check():
+                assert on_lost.times_ns[0] < until + (0.1 + 2 * TOLERANCE) * 1e9
+        assert write_commands(monitor.seen()) == []
     if has_callback:
         with pytest.raises(LockLost, match=RAN_OUT):
             lock.release()
     else:
         lock.release()  # by the clock of the servers, the key still exists
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
-@each_way_and_loop
-def test_extending_an_unrenewed_lease_postpones_its_loss(deployment: Cut, clock) -> None:
+@each_api_and_loop
+def test_extending_an_unrenewed_lease_postpones_its_loss(deployment: ProxiedDeployment, clock) -> None:
     on_lost = LossRecorder()
-    lock = deployment.lock(timeout=30, node_timeout=LIMIT, on_lost=on_lost)
+    lock = deployment.lock(timeout=30, node_timeout=NODE_TIMEOUT, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lock.lost.wait)
     lock.extend(30)
     clock(45)
     assert lock.held
-    assert settled(lambda: len(on_lost.calls)) == 0
+    assert stable_count(lambda: len(on_lost.calls)) == 0
     assert waiting.is_alive()
     clock(60 * 0.99 - 45)
     assert on_lost.single_call() == (lease, RAN_OUT)
@@ -469,14 +490,14 @@ def test_extending_an_unrenewed_lease_postpones_its_loss(deployment: Cut, clock)
         lock.release()
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("renew", [True, False])
 @pytest.mark.parametrize("method", ["extend", "reacquire"])
 def test_an_extension_that_finds_the_key_missing_reports_the_loss(
-    deployment: Cut, renew: bool, method: str
+    deployment: ProxiedDeployment, renew: bool, method: str
 ) -> None:
     on_lost = LossRecorder()
-    lock = renewed(deployment, renew=renew, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, renew=renew, on_lost=on_lost)
     lock.acquire()
     lease = lease_of(lock)
     waiting = InBackground(lock.lost.wait)
@@ -498,12 +519,12 @@ def test_an_extension_that_finds_the_key_missing_reports_the_loss(
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["extend", "reacquire"])
-def test_extend_succeeds_while_renewals_are_in_flight(deployment: Cut, method: str) -> None:
+def test_extend_succeeds_while_renewals_are_in_flight(deployment: ProxiedDeployment, method: str) -> None:
     """An extension succeeds while a renewal is under way, if the nodes are healthy."""
     renewals: list[int] = []
 
     def work(number: int) -> None:
-        lock, extensions = renewed(deployment, 0.15, name=f"name {number}"), 0
+        lock, extensions = make_renewed_lock(deployment, 0.15, name=f"name {number}"), 0
         while extensions < 40:
             lock.acquire()
             lease = lease_of(lock)
@@ -516,7 +537,7 @@ def test_extend_succeeds_while_renewals_are_in_flight(deployment: Cut, method: s
                         lock.reacquire()
                     extensions += 1
                     assert lock.left() <= 0.15
-                renewals.append(count(lease))
+                renewals.append(renewal_count(lease))
                 lock.release()
             except (LockLost, NodesUnavailable) as error:  # the machine stalled for about a lease
                 has_expired_somewhere = "that the lock is taken" in str(error)
@@ -527,96 +548,96 @@ def test_extend_succeeds_while_renewals_are_in_flight(deployment: Cut, method: s
 
     for worker in [InBackground(lambda number=number: work(number)) for number in range(6)]:  # type: ignore[misc]
         worker.result(60)
-    with check_of_time():
+    with timing_check():
         assert sum(renewals) > 24
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.timing
-def test_a_renewal_does_not_shorten_an_extended_lease(deployment: Cut, clock) -> None:
+def test_a_renewal_does_not_shorten_an_extended_lease(deployment: ProxiedDeployment, clock) -> None:
     """The next renewal is due when two thirds of a regular lease are left."""
-    with renewed(deployment) as lock:
+    with make_renewed_lock(deployment) as lock:
         clock(5)
         lock.extend(60, replace_ttl=True)
-        with check_of_time():
-            assert lock.left() > 59 - E
-        eventually(lambda: is_young(deployment, lease=60))
+        with timing_check():
+            assert lock.left() > 59 - TOLERANCE
+        eventually(lambda: has_full_ttl(deployment, lease=60))
         clock(39)
-        with check_of_time():
-            assert settled(lambda: count(lock)) == 0
-            assert lock.left() > 20 - E
+        with timing_check():
+            assert stable_count(lambda: renewal_count(lock)) == 0
+            assert lock.left() > 20 - TOLERANCE
         clock(1.5)
-        once_more(lock, 1)
+        wait_for_renewal(lock, 1)
         assert lock.left() < 30
-        with check_of_time():
+        with timing_check():
             assert lock.left() > 28
 
 
 @pytest.mark.timing
-def test_extend_cannot_shorten_a_renewed_lease(deployment: Cut) -> None:
+def test_extend_cannot_shorten_a_renewed_lease(deployment: ProxiedDeployment) -> None:
     """If less than the node timeout were left, the lease would be lost at once."""
-    with renewed(deployment) as lock:
+    with make_renewed_lock(deployment) as lock:
         assert lock.extend(0.1, replace_ttl=True)
-        with check_of_time():
-            assert lock.left() > 29 - E
+        with timing_check():
+            assert lock.left() > 29 - TOLERANCE
         assert not lock.lost.is_set()
-        eventually(lambda: is_young(deployment))
+        eventually(lambda: has_full_ttl(deployment))
 
 
 @pytest.mark.timing
-def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: Cut, clock) -> None:
-    with renewed(deployment) as lock:
+def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: ProxiedDeployment, clock) -> None:
+    with make_renewed_lock(deployment) as lock:
         clock(10.1)
-        once_more(lock, 1)
+        wait_for_renewal(lock, 1)
         clock(5)
         lock.extend(10)  # 25 s are left before, 35 s after
         assert lock.left() < 35
-        with check_of_time():
-            assert lock.left() > 34 - E
-        eventually(lambda: is_young(deployment, lease=35))
+        with timing_check():
+            assert lock.left() > 34 - TOLERANCE
+        eventually(lambda: has_full_ttl(deployment, lease=35))
         clock(5)
         assert lock.reacquire()
         assert lock.left() < 30
-        with check_of_time():
-            assert lock.left() > 29 - E
+        with timing_check():
+            assert lock.left() > 29 - TOLERANCE
         clock(10.1)
-        once_more(lock, 2)
+        wait_for_renewal(lock, 2)
 
 
 # ---- nodes that fail for a while ----
 
 
-def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: Cut, clock) -> None:
+def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: ProxiedDeployment, clock) -> None:
     """In redsync issue 71, a renewal did not check its own duration."""
     on_lost = LossRecorder()
-    lock = renewed(deployment, on_lost=on_lost, node_timeout=100)
+    lock = make_renewed_lock(deployment, on_lost=on_lost, node_timeout=100)
     lock.acquire()
     lease = lease_of(lock)
     clock(10.1)
-    once_more(lock, 1)  # the first renewal opens the watchdog's connections
+    wait_for_renewal(lock, 1)  # the first renewal opens the watchdog's connections
     until = lease.valid_until_ns
-    age(deployment)
+    shorten_ttl(deployment)
     for proxy in deployment.proxies:
         proxy.hold("down")
     clock(10.1)
-    eventually(lambda: is_young(deployment), what="the servers have run it")
+    eventually(lambda: has_full_ttl(deployment), what="the servers have run it")
     assert lock.held
     clock(VALIDITY - 10.1 - 3.4)  # in the last eighth of a lease it is too late for a renewal
     assert on_lost.single_call() == (lease, UNANSWERED)
     assert on_lost.times_ns[0] < until
     clock(5)
-    deployment.heal()
-    assert settled(lambda: count(lease)) == 1
+    deployment.clear_faults()
+    assert stable_count(lambda: renewal_count(lease)) == 1
     assert not lock.held
     assert lock.left() == 0
     with pytest.raises(LockLost, match="no quorum"):
         lock.release()
-    nothing_left(deployment.servers, 2)
+    assert_no_keys_left(deployment.servers, 2)
 
 
 @pytest.fixture
-def redlock_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[Cut]:
-    with Cut("RedLock", engine_kind, list(valkeys)) as made:
+def redlock_deployment(engine_kind: str, valkeys: LocalNodes) -> Iterator[ProxiedDeployment]:
+    with ProxiedDeployment("RedLock", engine_kind, list(valkeys)) as made:
         yield made
 
 
@@ -628,16 +649,16 @@ def callback_thread_count() -> int:
 
 
 def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
-    deployment: Cut, monkeypatch: pytest.MonkeyPatch
+    deployment: ProxiedDeployment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 100_000_000)
     eventually(lambda: callback_thread_count() == 0, 3)
-    with renewed(deployment):
+    with make_renewed_lock(deployment):
         assert callback_thread_count() == 0
     with deployment.lock(timeout=10):
         assert callback_thread_count() == 0
     on_lost = LossRecorder()
-    locks = [renewed(deployment, name=f"name {i}", on_lost=on_lost) for i in range(5)]
+    locks = [make_renewed_lock(deployment, name=f"name {i}", on_lost=on_lost) for i in range(5)]
     assert callback_thread_count() == 0
     for lock in locks:
         lock.acquire()
@@ -657,15 +678,15 @@ def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
 
 
 def test_a_loss_is_reported_while_the_callback_thread_ends(
-    deployment: Cut, monkeypatch: pytest.MonkeyPatch, clock
+    deployment: ProxiedDeployment, monkeypatch: pytest.MonkeyPatch, clock
 ) -> None:
     """The idle callback thread exits immediately here, so its exit races with each new callback."""
     monkeypatch.setattr(losses, "_IDLE_CHECK_INTERVAL_NS", 1)
     on_lost = LossRecorder()
     for _ in range(50):
-        with renewed(deployment, on_lost=on_lost):
+        with make_renewed_lock(deployment, on_lost=on_lost):
             pass
-    lock = renewed(deployment, on_lost=on_lost)
+    lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
     delete_key(deployment)
     clock(10.1)

@@ -22,10 +22,10 @@ from redbolt import LockLost
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
-from tests.support.programs import expect, finish, program, tell
+from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.failures import failure
-from tests.support.programs.places import lock_on
-from tests.support.time_checks import check_of_time
+from tests.support.programs.lock_factories import lock_on
+from tests.support.timing_checks import timing_check
 
 LEASE = 0.3 * SLACK
 CONTENDER_TTL_MS = 10_000
@@ -62,7 +62,7 @@ class Contender:
             monitor.seen()
         self._since = time.monotonic()
         for url in self._urls:
-            with check_of_time():
+            with timing_check():
                 assert raw(url, "SET", "name", "the rival's", "NX", "PX", CONTENDER_TTL_MS)
 
     def verify_and_release(self, token: str) -> None:
@@ -91,7 +91,7 @@ def check_loss_report(report: dict[str, Any]) -> None:
     assert report["left"] == 0
     assert report["lost"]
     assert report["reason"] in ("it ran out", "no quorum of nodes answered a renewal in time")
-    with check_of_time():
+    with timing_check():
         assert set(report["late"]) == {"wait", "on_lost"}
         for name, late in report["late"].items():
             assert late < 0.05 + 0.1 * SLACK, (name, late)
@@ -105,8 +105,8 @@ def stall_holder(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, ho
         contender = Contender(urls, monitors)
         process = stack.enter_context(
             program(
-                "stops",
-                "stand_still",
+                "pauses_and_clock_steps",
+                "pause_beyond_lease",
                 urls=urls,
                 engine_kind=engine_kind,
                 lease=LEASE,
@@ -117,7 +117,7 @@ def stall_holder(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, ho
         for _ in range(rounds):
             token = read_line(process)
             if hog:
-                tell(process)
+                send_line(process)
                 contender.acquire()
             else:
                 time.sleep(random.uniform(0, LEASE))  # stop at a random point in the renewal cycle
@@ -128,7 +128,7 @@ def stall_holder(engine_kind: str, nodes: LocalNodes, size: int, rounds: int, ho
                 os.kill(process.pid, signal.SIGCONT)
             check_loss_report(json.loads(read_line(process)))
             contender.verify_and_release(token)
-            tell(process)
+            send_line(process)
         finish(process, may_lose="name")
         contender.assert_stays_free()
 
@@ -158,7 +158,9 @@ def test_waiter_acquires_the_lock_within_a_ttl_after_the_holder_is_killed(
     """Renewal ends with the holder's process, so the lease expires."""
     urls = [node.url for node in valkeys][:size]
     ttl = 2 * SLACK  # so long that a stall does not end the lease of a holder that is alive
-    with program("stops", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl) as process:
+    with program(
+        "pauses_and_clock_steps", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl
+    ) as process:
         expect(process, "held")
         lock = lock_on(urls, engine_kind, timeout=5, node_timeout=2 * SLACK)
         assert not lock.acquire(blocking=False)
@@ -174,7 +176,7 @@ def test_waiter_acquires_the_lock_within_a_ttl_after_the_holder_is_killed(
         process.kill()
         killed = time.monotonic()
         waiting.join(10 * SLACK)
-        with check_of_time():
+        with timing_check():
             assert acquired_at
             assert acquired_at[0] - killed <= ttl + 0.3 * SLACK
 
@@ -303,8 +305,8 @@ def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
     }
     urls = [node.url for node in valkeys][:3]
     with program(
-        "stops",
-        "at_another_hour",
+        "pauses_and_clock_steps",
+        "step_wall_clock",
         environment=environment,
         urls=urls,
         engine_kind=engine_kind,

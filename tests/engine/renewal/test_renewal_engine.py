@@ -19,14 +19,23 @@ from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TTL
 from redbolt._redis.quorum import YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
-from tests.support.leases import DUE, LEASE, Kept, keep, life, looked, settled, tokens
+from tests.support.leases import (
+    LEASE,
+    RENEWAL_DUE,
+    RenewedLease,
+    acquire_and_renew,
+    key_ttl,
+    stored_tokens,
+    wait_for_replies,
+    wait_for_watchdog,
+)
 from tests.support.monitor import Monitor
 from tests.support.programs import finish, program
-from tests.support.requests import KEY, TOKEN, InBackground, ask, attempt, by_name, said
+from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes, send_request
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 Clock = Callable[[float], None]
 SECOND_NS = 1_000_000_000
@@ -46,7 +55,7 @@ def five_node_engine(engine_of, nodes: LocalNodes) -> Engine:
 def test_a_lease_is_renewed_when_a_third_of_it_is_over(
     five_node_engine: Engine, nodes: LocalNodes, clock: Clock
 ) -> None:
-    lease = keep(five_node_engine)
+    lease = acquire_and_renew(five_node_engine)
     renewal, started_ns = lease.renewal, lease.votes.started_ns
     assert (renewal.started_ns, renewal.length_ms) == (started_ns, 30_000)
     assert renewal.valid_until_ns == lease.votes.valid_until_ns
@@ -54,44 +63,44 @@ def test_a_lease_is_renewed_when_a_third_of_it_is_over(
     for node in nodes:
         raw(node, "PEXPIRE", KEY, 5000)  # as if the time had passed on the servers, too
     clock(9)
-    looked(five_node_engine)
+    wait_for_watchdog(five_node_engine)
     assert (renewal.renewed, renewal.started_ns) == (0, started_ns)
     clock(1.2)
     lease.renewed(1)
     assert renewal.started_ns >= started_ns + 10 * SECOND_NS
     assert renewal.length_ms == 30_000
     assert renewal.valid_until_ns == renewal.started_ns + 30 * SECOND_NS - DRIFT_NS
-    assert [life(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
+    assert [key_ttl(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
     renewed_ns = renewal.started_ns
     clock(9)
-    looked(five_node_engine)
+    wait_for_watchdog(five_node_engine)
     clock(1.2)
     lease.renewed(2)
     assert renewal.started_ns >= renewed_ns + 9.5 * SECOND_NS  # a stall may put it in an earlier batch
     assert (renewal.lost, renewal.failed, renewal.maybe_written) == (0, 0, 0b11111)
-    assert not lease.is_told()
+    assert not lease.is_notified()
 
 
 def test_a_late_renewal_gives_a_full_lease_and_is_sent_only_once(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     """A late renewal gives a whole lease from then on. Renewals that were missed are not made up for."""
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     clock(25)
     lease.renewed(1)
     assert lease.left() > LEASE - 3
-    assert [life(node) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
+    assert [key_ttl(node) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
     clock(9)
-    looked(engine)
+    wait_for_watchdog(engine)
     assert lease.renewal.renewed == 1
     clock(1.2)
     lease.renewed(2)
 
 
 def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     for times in range(1, 30):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(times)
     assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
     assert lease.left() > LEASE - 3
@@ -99,7 +108,9 @@ def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
 
 def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock: Clock) -> None:
     """Leases that are due within a twentieth of their length, at most half a second, are renewed too."""
-    first, soon, later = [keep(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)]
+    first, soon, later = [
+        acquire_and_renew(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)
+    ]
     now = _clock.now_ns()
     clock((first.votes.started_ns + 10 * SECOND_NS - now) / 1e9)
     first.renewed(1)
@@ -107,14 +118,14 @@ def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock
     assert soon.renewal.started_ns < soon.votes.started_ns + 10 * SECOND_NS + 3 * SECOND_NS // 10, (
         "it did not wait"
     )
-    looked(engine)
+    wait_for_watchdog(engine)
     assert later.renewal.renewed == 0
 
 
 def test_raising_the_hold_limit_resumes_renewal(engine: Engine, clock: Clock) -> None:
-    lease = keep(engine, held=LEASE - 1)
-    clock(DUE)
-    looked(engine)
+    lease = acquire_and_renew(engine, held=LEASE - 1)
+    clock(RENEWAL_DUE)
+    wait_for_watchdog(engine)
     assert lease.renewal.renewed == 0  # a renewal could not make the lease last longer
     lease.renewal.bound(_clock.now_ns() + 100 * SECOND_NS)
     lease.renewed(1)
@@ -124,9 +135,9 @@ def test_raising_the_hold_limit_resumes_renewal(engine: Engine, clock: Clock) ->
 def test_short_lease_is_declared_lost_at_most_an_eighth_before_it_expires(
     engine: Engine, clock: Clock
 ) -> None:
-    lease = keep(engine, lease=8.0, limit=60.0, held=8.0)
+    lease = acquire_and_renew(engine, lease=8.0, limit=60.0, held=8.0)
     clock(6.7)
-    looked(engine)
+    wait_for_watchdog(engine)
     assert lease.renewal.lost == 0
     clock(0.4)
     assert lease.lost() == HELD_TOO_LONG
@@ -136,29 +147,29 @@ def test_short_lease_is_declared_lost_at_most_an_eighth_before_it_expires(
 def test_lease_without_a_renewal_command_expires_and_sends_nothing(
     one_node_engine: Engine, valkey: LocalNode, clock: Clock, restore
 ) -> None:
-    lease = keep(one_node_engine, command=None, restore=restore)
+    lease = acquire_and_renew(one_node_engine, command=None, restore=restore)
     with Monitor(valkey) as monitor:
         clock(LEASE - 3)
-        looked(one_node_engine)
+        wait_for_watchdog(one_node_engine)
         assert lease.renewal.lost == 0
         clock(3)
         assert lease.lost() == RAN_OUT
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
     assert (lease.renewal.valid_until_ns, lease.renewal.renewed, lease.renewal.failed) == (0, 0, 0)
-    assert lease.is_told()
+    assert lease.is_notified()
 
 
 def test_renewal_succeeds_after_script_flush(
     five_node_engine: Engine, nodes: LocalNodes, clock: Clock
 ) -> None:
-    lease = keep(five_node_engine, command=SET_TTL)
+    lease = acquire_and_renew(five_node_engine, command=SET_TTL)
     for times in range(1, 4):
         for node in nodes:
             raw(node, "SCRIPT", "FLUSH")
             raw(node, "PEXPIRE", KEY, 5000)
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(times)
-        assert [life(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
+        assert [key_ttl(node) > MIN_RENEWED_TTL for node in nodes] == [True] * 5
     assert lease.renewal.failed == 0
 
 
@@ -168,38 +179,38 @@ def test_renewal_succeeds_after_script_flush(
 def test_a_stopped_lease_is_not_renewed_and_not_lost(
     one_node_engine: Engine, valkey: LocalNode, clock: Clock
 ) -> None:
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     lease.renewal.stop()
     lease.renewal.stop()
     with Monitor(valkey) as monitor:
-        clock(DUE)
-        looked(one_node_engine)
+        clock(RENEWAL_DUE)
+        wait_for_watchdog(one_node_engine)
         clock(LEASE)
-        looked(one_node_engine)
+        wait_for_watchdog(one_node_engine)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
     assert (lease.renewal.renewed, lease.renewal.lost) == (0, 0)
-    assert not lease.is_told()
+    assert not lease.is_notified()
 
 
 def test_a_paused_lease_is_not_renewed(one_node_engine: Engine, clock: Clock) -> None:
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     renewal = lease.renewal
     renewal.pause()
-    clock(DUE)
-    looked(one_node_engine)
+    clock(RENEWAL_DUE)
+    wait_for_watchdog(one_node_engine)
     assert (renewal.renewed, renewal.busy) == (0, False)
     renewal.resume()
     lease.renewed(1)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     lease.renewed(2)
     renewal.pause()
     clock(LEASE - 1)
     assert lease.lost() == RAN_OUT
-    assert lease.is_told()
+    assert lease.is_notified()
 
 
 def test_shorten_reduces_the_validity_and_never_increases_it(one_node_engine: Engine, clock: Clock) -> None:
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     renewal = lease.renewal
     renewal.pause()
     end_ns = renewal.valid_until_ns
@@ -215,7 +226,7 @@ def test_shorten_reduces_the_validity_and_never_increases_it(one_node_engine: En
 def test_shortest_unanswered_ttl_caps_the_validity_of_later_renewals(
     one_node_engine: Engine, clock: Clock
 ) -> None:
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     renewal = lease.renewal
     end_ns = renewal.valid_until_ns
     renewal.note_unanswered(15 * SECOND_NS)
@@ -239,15 +250,15 @@ def test_shortest_unanswered_ttl_caps_the_validity_of_later_renewals(
 def test_lease_marked_lost_by_its_holder_stays_lost_and_is_not_renewed(
     one_node_engine: Engine, valkey: LocalNode, clock: Clock
 ) -> None:
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     renewal = lease.renewal
     renewal.lose(GONE)
-    assert (renewal.lost, renewal.valid_until_ns, lease.is_told()) == (GONE, 0, True)
+    assert (renewal.lost, renewal.valid_until_ns, lease.is_notified()) == (GONE, 0, True)
     renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)  # does not restore the validity
     assert (renewal.lost, renewal.valid_until_ns) == (GONE, 0)
     with Monitor(valkey) as monitor:
-        clock(DUE)
-        looked(one_node_engine)
+        clock(RENEWAL_DUE)
+        wait_for_watchdog(one_node_engine)
         assert not [argv for argv in monitor.seen() if KEY.decode() in argv]
 
 
@@ -261,10 +272,10 @@ def test_renewal_is_busy_until_the_nodes_have_replied(engine_of, clock: Clock) -
             assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node:
-        lease = keep(engine_of(node.url))
+    with ScriptedNode(answer=by_command(SET=reply_to_set)) as node:
+        lease = acquire_and_renew(engine_of(node.url))
         assert not lease.renewal.busy
-        clock(DUE)
+        clock(RENEWAL_DUE)
         assert arrived.wait(5 * SLACK)
         lease.renewal.pause()
         assert lease.renewal.busy
@@ -287,14 +298,14 @@ def test_stop_racing_with_a_renewal_allows_no_write_after_the_release(
         renewed = 0
         for index in range(300):
             key = b"name:%d" % index
-            lease = keep(engine, key, None, age=LEASE / 3)  # the renewal is due immediately
+            lease = acquire_and_renew(engine, key, None, age=LEASE / 3)  # the renewal is due immediately
             if index % 3:
                 assert first.ask("DEL", key) in (b":0\r\n", b":1\r\n")  # so the watchdog restores the token
             time.sleep(rng.choice((0, 0, 1e-5, 1e-4, 3e-4, 1e-3, 2e-3)))
             lease.renewal.stop()
-            ask(engine, RELEASE, lease.token, key=key)
+            send_request(engine, RELEASE, lease.token, key=key)
             renewed += lease.renewal.renewed
-            settled(engine, lease.token)
+            wait_for_replies(engine, lease.token)
         for monitor in (here, there):
             commands: dict[str, list[str]] = {}
             for argv in monitor.seen():
@@ -309,7 +320,7 @@ def test_stop_racing_with_a_renewal_allows_no_write_after_the_release(
             assert len(commands) == 300
             assert not late, f"seed {seed}"
     assert [raw(node, "DBSIZE") for node in valkeys] == [0] * 5, f"seed {seed}"
-    with check_of_time():
+    with timing_check():
         assert 0 < renewed < 300, f"seed {seed}: {renewed} of 300 were renewed, so there was no race"
 
 
@@ -317,37 +328,37 @@ def test_stop_racing_with_a_renewal_allows_no_write_after_the_release(
 def test_release_is_queued_behind_an_unanswered_renewal_on_a_paused_node(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    with check_of_time():
-        lease = keep(engine, limit=0.2)
-    clock(DUE)
+    with timing_check():
+        lease = acquire_and_renew(engine, limit=0.2)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     valkeys[4].pause()
     try:
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(2)
         lease.renewal.stop()
-        votes = ask(engine, RELEASE, TOKEN)
-        with check_of_time():
-            assert said(votes)[:4].count(YES) >= 3
+        votes = send_request(engine, RELEASE, TOKEN)
+        with timing_check():
+            assert node_votes(votes)[:4].count(YES) >= 3
             assert engine.pending(TOKEN)
     finally:
         valkeys[4].resume()
-    settled(engine)
-    assert tokens(valkeys) == [None] * 5
+    wait_for_replies(engine)
+    assert stored_tokens(valkeys) == [None] * 5
 
 
 def test_a_closed_engine_ends_its_renewals(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
     """The holders are notified as if no node could be reached. The engine can be used again."""
     before = fd_count()
     for times in range(3):
-        lease = keep(engine, b"%d" % times)
-        clock(DUE)
+        lease = acquire_and_renew(engine, b"%d" % times)
+        clock(RENEWAL_DUE)
         lease.renewed(1)
         engine.close()
         assert lease.lost() == UNANSWERED
         assert lease.renewal.valid_until_ns == 0
         eventually(lambda: fd_count() <= before, what="all connections are closed")
-        clock(DUE)
+        clock(RENEWAL_DUE)
         assert lease.renewal.renewed == 1
 
 
@@ -367,7 +378,7 @@ def test_closing_the_engine_during_a_renewal_loses_the_lease_and_leaks_nothing(
         done.set()
 
     monkeypatch.setattr(scheduler, step, blocked_step)
-    lease = keep(one_node_engine, age=DUE)
+    lease = acquire_and_renew(one_node_engine, age=RENEWAL_DUE)
     assert reached.wait(5 * SLACK)
     one_node_engine.close()
     proceed.set()
@@ -380,13 +391,13 @@ def test_closing_the_engine_during_a_renewal_loses_the_lease_and_leaks_nothing(
 
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:
     engine.close()
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     before = fd_count()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     lease.renewal.stop()
     clock(25)
-    looked(engine)  # uses the renewal connections; requests use others
+    wait_for_watchdog(engine)  # uses the renewal connections; requests use others
     clock(31)
     eventually(lambda: fd_count() <= before + 5, what="one connection per node is left")
 
@@ -403,11 +414,11 @@ def test_stop_and_pause_wait_for_a_renewal_that_is_about_to_be_sent(
         assert proceed.wait(10 * SLACK)
         return False
 
-    lease = keep(one_node_engine)
+    lease = acquire_and_renew(one_node_engine)
     monkeypatch.setattr(
         "redbolt._pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", block_watchdog
     )
-    clock(DUE)
+    clock(RENEWAL_DUE)
     assert about_to_send.wait(5 * SLACK)
     calls = [InBackground(lease.renewal.stop), InBackground(lease.renewal.pause)]
     time.sleep(0.05)
@@ -416,7 +427,7 @@ def test_stop_and_pause_wait_for_a_renewal_that_is_about_to_be_sent(
     for call in calls:
         call.result()
     assert lease.renewal.busy or not one_node_engine.pending(TOKEN)
-    settled(one_node_engine)
+    wait_for_replies(one_node_engine)
 
 
 @pytest.mark.timing
@@ -426,15 +437,15 @@ def test_many_leases_share_connections_threads_and_packets(
     engine_kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int
 ) -> None:
     attempt(engine, b"warm up")
-    first = keep(engine, b"first", age=LEASE)
+    first = acquire_and_renew(engine, b"first", age=LEASE)
     first.renewed(1)
     before = fd_count(), thread_count()
-    held_leases = [keep(engine, b"name:%d" % index, None) for index in range(leases)]
+    held_leases = [acquire_and_renew(engine, b"name:%d" % index, None) for index in range(leases)]
     assert (fd_count(), thread_count()) <= before
     reads = [raw(node, "INFO", "stats")["total_reads_processed"] for node in valkeys]
     used = time.process_time()
     for times in range(1, 3):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         for held_lease in held_leases:
             held_lease.granted(times)
     used = time.process_time() - used
@@ -444,7 +455,7 @@ def test_many_leases_share_connections_threads_and_packets(
         raw(node, "INFO", "stats")["total_reads_processed"] - count
         for node, count in zip(valkeys, reads, strict=True)
     ]
-    with check_of_time():
+    with timing_check():
         assert max(done) < 2 * leases / 4, done
         assert sum(held.renewal.failed for held in held_leases) == 0
         assert Counter(held.renewal.renewed for held in held_leases) == {2: leases}
@@ -471,7 +482,7 @@ class Interrupt(Exception):
 @pytest.mark.parametrize("how", ["called", "interrupted"])
 def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNodes, how: str) -> None:
     """A handler may call any method of a lease, or interrupt any call: nothing hangs or becomes unusable."""
-    current: list[Kept] = []
+    current: list[RenewedLease] = []
 
     def handler(*_: object) -> None:
         if how == "interrupted":
@@ -505,14 +516,14 @@ def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNod
             try:
                 try:
                     armed.append(True)
-                    lease = keep(engine, key, None, age=LEASE / 3)
+                    lease = acquire_and_renew(engine, key, None, age=LEASE / 3)
                     current.append(lease)
                     lease.renewal.pause()
                     lease.renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)
                     lease.renewal.resume()
-                    lease.gate.wait(_clock.now_ns() + SECOND_NS // 1000)
+                    lease.wake_event.wait(_clock.now_ns() + SECOND_NS // 1000)
                     lease.renewal.stop()
-                    ask(engine, RELEASE, lease.token, key=key)
+                    send_request(engine, RELEASE, lease.token, key=key)
                 finally:
                     armed.clear()
                     current.clear()
@@ -522,11 +533,11 @@ def test_a_signal_handler_leaves_leases_usable(engine: Engine, valkeys: LocalNod
         done.set()
         sender.result()
         signal.signal(signal.SIGUSR1, before)
-    with check_of_time():
+    with timing_check():
         assert (interrupts > 20) == (how == "interrupted")
-    lease = keep(engine, age=LEASE / 3)
+    lease = acquire_and_renew(engine, age=LEASE / 3)
     lease.renewed(1)
-    assert tokens(valkeys) == [TOKEN] * 5
+    assert stored_tokens(valkeys) == [TOKEN] * 5
 
 
 @pytest.mark.slow

@@ -18,14 +18,22 @@ from redbolt._redis.quorum import renewal_deadline_ns
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
-from tests.support.leases import DUE, LEASE, keep, life, looked, settled, tokens
+from tests.support.leases import (
+    LEASE,
+    RENEWAL_DUE,
+    acquire_and_renew,
+    key_ttl,
+    stored_tokens,
+    wait_for_replies,
+    wait_for_watchdog,
+)
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
-from tests.support.requests import KEY, LIMIT, TOKEN, InBackground, ask, by_name
+from tests.support.requests import KEY, REQUEST_TIMEOUT, TOKEN, InBackground, by_command, send_request
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, hang_up
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 Clock = Callable[[float], None]
 SECOND_NS = 1_000_000_000
@@ -41,8 +49,8 @@ def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
 
 def assert_renewed_everywhere(valkeys: LocalNodes, token: bytes = TOKEN, key: bytes = KEY) -> None:
     """Wait until all servers have the token, and check that its TTL is about a whole lease."""
-    eventually(lambda: tokens(valkeys, key) == [token] * 5, what="the token is everywhere")
-    assert [life(node, key) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
+    eventually(lambda: stored_tokens(valkeys, key) == [token] * 5, what="the token is everywhere")
+    assert [key_ttl(node, key) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
 
 
 # ---- a minority of the nodes fails ----
@@ -53,8 +61,8 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
     """One node after the other loses the token: more than a quorum in total, but only one at a time."""
-    lease = keep(engine)
-    clock(DUE)
+    lease = acquire_and_renew(engine)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     for index, node in enumerate(valkeys):
         if how == "deleted":
@@ -62,13 +70,13 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
         else:
             node.kill()
             node.start(empty=True)
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(2 + index)
         assert_renewed_everywhere(valkeys)
     assert (lease.renewal.lost, lease.renewal.failed, lease.renewal.maybe_written) == (0, 0, 0b11111)
     lease.renewal.stop()
-    assert ask(engine, RELEASE, TOKEN).deleted >= 3
-    assert tokens(valkeys) == [None] * 5
+    assert send_request(engine, RELEASE, TOKEN).deleted >= 3
+    assert stored_tokens(valkeys) == [None] * 5
 
 
 def test_nodes_that_refused_the_acquire_get_the_token_in_an_early_renewal(
@@ -79,63 +87,64 @@ def test_nodes_that_refused_the_acquire_get_the_token_in_an_early_renewal(
     """
     for node in valkeys[0], valkeys[1]:
         raw(node, "SET", KEY, "foreign", "PX", 60_000)
-    while (lease := keep(engine)).votes.maybe_written != 0b11100:  # the quorum was faster than a refusal
+    # The quorum was faster than a refusal.
+    while (lease := acquire_and_renew(engine)).votes.maybe_written != 0b11100:
         lease.renewal.stop()
-        ask(engine, RELEASE, TOKEN)
-        settled(engine)
+        send_request(engine, RELEASE, TOKEN)
+        wait_for_replies(engine)
     for node in valkeys[0], valkeys[1]:
         raw(node, "DEL", KEY)
     clock(LEASE / 20)
     lease.renewed(1)
     assert_renewed_everywhere(valkeys)
     clock(LEASE / 20)
-    looked(engine)
+    wait_for_watchdog(engine)
     assert lease.renewal.renewed == 1
 
 
 def test_a_foreign_token_is_never_overwritten(engine: Engine, valkeys: LocalNodes, clock: Clock) -> None:
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     for node in valkeys[1], valkeys[3]:
         raw(node, "SET", KEY, "foreign", "PX", 600_000)
     for times in range(1, 3):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(times)
-    assert tokens(valkeys) == [TOKEN, b"foreign", TOKEN, b"foreign", TOKEN]
-    assert life(valkeys[1]) > 500
+    assert stored_tokens(valkeys) == [TOKEN, b"foreign", TOKEN, b"foreign", TOKEN]
+    assert key_ttl(valkeys[1]) > 500
     lease.renewal.stop()
-    ask(engine, RELEASE, TOKEN)
-    assert tokens(valkeys) == [None, b"foreign", None, b"foreign", None]
+    send_request(engine, RELEASE, TOKEN)
+    assert stored_tokens(valkeys) == [None, b"foreign", None, b"foreign", None]
 
 
 def test_a_missing_token_is_not_restored_without_a_restore_command(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    lease = keep(engine, restore=None)
+    lease = acquire_and_renew(engine, restore=None)
     raw(valkeys[2], "DEL", KEY)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
-    looked(engine)
-    assert tokens(valkeys) == [TOKEN, TOKEN, None, TOKEN, TOKEN]
+    wait_for_watchdog(engine)
+    assert stored_tokens(valkeys) == [TOKEN, TOKEN, None, TOKEN, TOKEN]
 
 
 @pytest.mark.parametrize("how", ["killed", "paused"])
 def test_renewals_succeed_while_a_minority_of_nodes_is_down(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
-    lease = keep(engine)
-    clock(DUE)
+    lease = acquire_and_renew(engine)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     failing_nodes = valkeys[1], valkeys[4]
     for node in failing_nodes:
         node.kill() if how == "killed" else node.pause()
     for times in range(2, 6):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.granted(times)
     assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
     for node in failing_nodes:
         node.start(empty=True) if how == "killed" else node.resume()
     eventually(lambda: engine.unavailable() == 0, what="they are looked for while leases are kept")
-    clock(DUE)
+    clock(RENEWAL_DUE)
     lease.renewed(6)
     assert_renewed_everywhere(valkeys)
 
@@ -185,7 +194,7 @@ def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: Loca
     """A delete that is queued behind the renewal would not wait for the replies of the healthy nodes."""
     lock = redbolt.RedLock(
         [node.url for node in valkeys], "name", timeout=3 * SLACK, renew=True, thread_local=False,
-        node_timeout=LIMIT * SLACK, engine=engine_kind,
+        node_timeout=REQUEST_TIMEOUT * SLACK, engine=engine_kind,
     )  # fmt: skip
     with lock:
         pass
@@ -204,17 +213,17 @@ def test_a_recovered_node_is_detected_without_new_requests(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     """While there is a lease to renew, the watchdog probes the node, however old the last request is."""
-    lease = keep(engine, limit=0.3)
+    lease = acquire_and_renew(engine, limit=0.3)
     valkeys[2].pause()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: lease.renewal.renewed == 1 and not lease.renewal.busy)
     assert engine.unavailable() == 0b00100
     clock(9)  # an engine without leases would have stopped probing by now
-    looked(engine)
+    wait_for_watchdog(engine)
     valkeys[2].resume()
     eventually(lambda: engine.unavailable() == 0 and not lease.renewal.busy)
     before = lease.renewal.renewed  # on a slow machine, the second renewal has become due meanwhile
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: lease.renewal.renewed > before)
     assert_renewed_everywhere(valkeys)
 
@@ -226,35 +235,37 @@ def test_a_recovered_node_is_detected_without_new_requests(
 def test_lease_is_lost_when_a_quorum_of_nodes_lacks_the_token(
     engine: Engine, valkeys: LocalNodes, clock: Clock, how: str
 ) -> None:
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     for node in valkeys[0], valkeys[2], valkeys[4]:
         raw(node, "DEL", KEY)
         if how == "foreign":
             raw(node, "SET", KEY, "foreign", "PX", 600_000)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     assert lease.lost() == GONE
-    eventually(lease.is_told)
+    eventually(lease.is_notified)
     assert (lease.renewal.valid_until_ns, lease.renewal.renewed) == (0, 0)
     rest = b"foreign" if how == "foreign" else None
-    eventually(lambda: tokens(valkeys) == [rest, None, rest, None, rest], what="what was left is deleted")
-    settled(engine)
-    clock(DUE)
-    looked(engine)
-    assert tokens(valkeys) == [rest, None, rest, None, rest]
+    eventually(
+        lambda: stored_tokens(valkeys) == [rest, None, rest, None, rest], what="what was left is deleted"
+    )
+    wait_for_replies(engine)
+    clock(RENEWAL_DUE)
+    wait_for_watchdog(engine)
+    assert stored_tokens(valkeys) == [rest, None, rest, None, rest]
     if how == "foreign":
-        assert life(valkeys[0]) > 500
+        assert key_ttl(valkeys[0]) > 500
 
 
 def test_a_lost_lease_is_left_unchanged_without_a_restore_command(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    lease = keep(engine, restore=None)
+    lease = acquire_and_renew(engine, restore=None)
     for node in valkeys[0], valkeys[2], valkeys[4]:
         raw(node, "DEL", KEY)
-    clock(DUE)
+    clock(RENEWAL_DUE)
     assert lease.lost() == GONE
-    looked(engine)
-    assert tokens(valkeys) == [None, TOKEN, None, TOKEN, None]
+    wait_for_watchdog(engine)
+    assert stored_tokens(valkeys) == [None, TOKEN, None, TOKEN, None]
 
 
 def test_a_missing_token_is_not_restored_without_a_quorum(
@@ -262,15 +273,15 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
 ) -> None:
     """Two of five nodes have the token, two are unreachable: that is no quorum, and nothing is restored."""
     engine = engine_of(*[proxy.url for proxy in proxies])
-    lease = keep(engine)
-    clock(DUE)
+    lease = acquire_and_renew(engine)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     raw(valkeys[0], "DEL", KEY)
     for proxy in proxies[1:3]:
         proxy.refuse()
         proxy.reset_connections()
     with Monitor(valkeys[0]) as monitor:
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: lease.renewal.failed >= 2)
         assert "NX" not in [word for argv in monitor.seen() for word in argv]
     assert lease.renewal.renewed == 1
@@ -289,24 +300,24 @@ def test_loss_is_reported_before_expiry_when_all_nodes_are_unreachable(
     engine_of, proxies: list[FaultProxy], valkeys: LocalNodes, clock: Clock
 ) -> None:
     engine = engine_of(*[proxy.url for proxy in proxies])
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     renewal, end_ns = lease.renewal, lease.votes.valid_until_ns
     for proxy in proxies:
         proxy.refuse()
         proxy.reset_connections()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: renewal.failed >= 3)
     assert (renewal.lost, renewal.renewed, renewal.valid_until_ns) == (0, 0, end_ns)
-    too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(LIMIT * SLACK * SECOND_NS))
+    too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(REQUEST_TIMEOUT * SLACK * SECOND_NS))
     clock((too_late_ns - _clock.now_ns()) / 1e9)
     assert lease.lost() == UNANSWERED
     assert _clock.now_ns() < end_ns, "it is told before validity ends"
-    eventually(lease.is_told)
+    eventually(lease.is_notified)
     assert renewal.valid_until_ns == 0
     failed = renewal.failed
     for proxy in proxies:
         proxy.accept()
-    looked(engine_of(*[node.url for node in valkeys]))
+    wait_for_watchdog(engine_of(*[node.url for node in valkeys]))
     assert (renewal.lost, renewal.renewed, renewal.failed) == (UNANSWERED, 0, failed)
 
 
@@ -314,13 +325,13 @@ def test_renewals_resume_after_a_network_outage(
     engine_of, proxies: list[FaultProxy], valkeys, clock: Clock
 ) -> None:
     engine = engine_of(*[proxy.url for proxy in proxies])
-    lease = keep(engine)
-    clock(DUE)
+    lease = acquire_and_renew(engine)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     for proxy in proxies:
         proxy.refuse()
         proxy.reset_connections()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     time.sleep(0.5)
     for proxy in proxies:
         proxy.accept()
@@ -328,7 +339,7 @@ def test_renewals_resume_after_a_network_outage(
     assert lease.renewal.failed >= 1
     eventually(lambda: engine.unavailable() == 0)
     for times in range(3, 5):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(times)
     assert_renewed_everywhere(valkeys)
 
@@ -355,17 +366,17 @@ def test_failed_renewals_are_retried_and_counted(engine_of, clock: Clock, error_
             return ERRORS[error_name]
         return OK
 
-    replies = by_name(
+    replies = by_command(
         SET=reply_to_set, EVALSHA=lambda _: reply_to_set((b"IFEQ",)), EVAL=lambda _: reply_to_set((b"IFEQ",))
     )
     with ScriptedNode(answer=replies) as node:
-        lease = keep(engine_of(node.url))
-        clock(DUE)
+        lease = acquire_and_renew(engine_of(node.url))
+        clock(RENEWAL_DUE)
         lease.renewed(1)
         failed = lease.renewal.failed
         assert (errors_left, lease.renewal.lost) == (0, 0)
         assert failed == 3 or (error_name == "readonly" and failed > 0)
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(2)
         assert lease.renewal.failed == failed
 
@@ -378,9 +389,9 @@ def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, 
     def reply_to_set(argv: Argv) -> bytes | None:
         return None if b"IFEQ" in argv and silent else OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set, EVALSHA=OK, EVAL=OK)) as node:
-        with check_of_time():
-            lease = keep(engine_of(node.url), limit=0.2, held=32)
+    with ScriptedNode(answer=by_command(SET=reply_to_set, EVALSHA=OK, EVAL=OK)) as node:
+        with timing_check():
+            lease = acquire_and_renew(engine_of(node.url), limit=0.2, held=32)
         clock(15)  # 17 s are left
         eventually(lambda: lease.renewal.failed >= 1)
         silent = False
@@ -399,21 +410,21 @@ def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) 
         return None if b"IFEQ" in argv else OK
 
     with (
-        ScriptedNode(answer=by_name(SET=reply_to_set, EXISTS=None, PING=None)) as silent,
+        ScriptedNode(answer=by_command(SET=reply_to_set, EXISTS=None, PING=None)) as silent,
         ExitStack() as stack,
     ):
-        others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
+        others = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], silent.url)
-        with check_of_time():
-            lease = keep(engine, limit=0.2)
-        clock(DUE)
+        with timing_check():
+            lease = acquire_and_renew(engine, limit=0.2)
+        clock(RENEWAL_DUE)
         lease.granted(1)
         eventually(lambda: engine.unavailable() == 0b100)
         for times in range(2, 6):
             now = _clock.now_ns()
             lease.renewal.note(now - 10 * SECOND_NS, 30_000, now + 19 * SECOND_NS)  # makes the renewal due
             lease.granted(times)
-        with check_of_time():
+        with timing_check():
             assert len([command for command in silent.received("SET") if b"IFEQ" in command.argv]) == 1
             assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
 
@@ -428,11 +439,11 @@ def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -
         assert proceed.wait(10 * SLACK)
         return NIL
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set)) as late, ExitStack() as stack:
-        others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
+    with ScriptedNode(answer=by_command(SET=reply_to_set)) as late, ExitStack() as stack:
+        others = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], late.url)
-        lease = keep(engine, limit=3.0)
-        clock(DUE)
+        lease = acquire_and_renew(engine, limit=3.0)
+        clock(RENEWAL_DUE)
         lease.granted(1)
         assert lease.renewal.busy
         clock(2)
@@ -441,15 +452,15 @@ def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -
         eventually(lambda: len(late.received("SET")) == 3)
         assert late.received("SET")[2].argv[3] == b"NX"
         assert 20_000 < int(late.received("SET")[2].argv[5]) <= 28_000
-        settled(engine)
+        wait_for_replies(engine)
         proceed.clear()
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.granted(2)
         eventually(lambda: len(late.received("SET")) == 4, what="the late node has the renewal")
         clock(3.5 * SLACK)
         eventually(lambda: not lease.renewal.busy, what="its time is over")
         proceed.set()
-        settled(engine)
+        wait_for_replies(engine)
         assert len(late.received("SET")) == 4
 
 
@@ -462,10 +473,10 @@ def test_renewal_does_not_overtake_an_unanswered_attempt(engine_of) -> None:
             assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set)) as slow, ExitStack() as stack:
-        others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
+    with ScriptedNode(answer=by_command(SET=reply_to_set)) as slow, ExitStack() as stack:
+        others = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(2)]
         engine = engine_of(*[other.url for other in others], slow.url)
-        lease = keep(engine, age=LEASE / 3, answered=False)
+        lease = acquire_and_renew(engine, age=LEASE / 3, await_replies=False)
         lease.granted(1)
         eventually(lambda: len(slow.peers) == 2, what="there is a connection for renewals")
         renewals = [command.connection for command in slow.received("SET") if b"IFEQ" in command.argv]
@@ -492,9 +503,9 @@ def test_renewal_reply_read_after_expiry_does_not_revive_the_lease(
             assert proceed.wait(10 * SLACK)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node:
-        lease = keep(engine_of(node.url), limit=60.0)
-        clock(DUE)
+    with ScriptedNode(answer=by_command(SET=reply_to_set)) as node:
+        lease = acquire_and_renew(engine_of(node.url), limit=60.0)
+        clock(RENEWAL_DUE)
         assert arrived.wait(5 * SLACK)
         _clock._offset_ns += int(LEASE * 1e9)  # does not wake any thread
         proceed.set()
@@ -518,11 +529,11 @@ def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kin
             return hang_up()
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set)) as node, ExitStack() as stack:
-        others = [stack.enter_context(ScriptedNode(answer=by_name(SET=OK))) for _ in range(2)]
+    with ScriptedNode(answer=by_command(SET=reply_to_set)) as node, ExitStack() as stack:
+        others = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(2)]
         engine = engine_of(node.url, *[other.url for other in others])
-        lease = keep(engine)
-        clock(DUE)
+        lease = acquire_and_renew(engine)
+        clock(RENEWAL_DUE)
         lease.renewed(1)
         eventually(lambda: not lost)
         times = 1
@@ -530,12 +541,12 @@ def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kin
         while len([command for command in node.received("SET") if b"NX" in command.argv]) < 3:
             times += 1
             assert times < 20
-            clock(DUE)
+            clock(RENEWAL_DUE)
             lease.renewed(times)
             time.sleep(0.02)
         names = [command.name for command in node.received() if TOKEN in command.argv]
         assert names[:4] == ["SET", "SET", "SET", "EVAL"]
-        settled(engine)
+        wait_for_replies(engine)
         assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
 
 
@@ -551,10 +562,10 @@ def test_a_stopped_renewal_sends_no_further_commands(engine_of, clock: Clock) ->
         answered.append(argv)
         return error("ERR syntax error")
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set, EVAL=b":1\r\n", EVALSHA=b":1\r\n")) as node:
-        lease = keep(engine_of(node.url))
-        clock(DUE)
+    with ScriptedNode(answer=by_command(SET=reply_to_set, EVAL=b":1\r\n", EVALSHA=b":1\r\n")) as node:
+        lease = acquire_and_renew(engine_of(node.url))
+        clock(RENEWAL_DUE)
         eventually(lambda: answered)
-        settled(lease.engine)
+        wait_for_replies(lease.engine)
         assert [command.name for command in node.received() if TOKEN in command.argv] == ["SET", "SET"]
         assert (lease.renewal.renewed, lease.renewal.lost) == (0, 0)

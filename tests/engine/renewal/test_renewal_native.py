@@ -30,12 +30,12 @@ from redbolt._engine.contract import RAN_OUT
 from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.leases import DUE, LEASE, NEVER, Kept, keep, tokens
+from tests.support.leases import LEASE, NEVER, RENEWAL_DUE, RenewedLease, acquire_and_renew, stored_tokens
 from tests.support.monitor import Monitor
 from tests.support.processes import needs_proc, no_asan
-from tests.support.requests import KEY, TOKEN, Grant, InBackground, ask, by_name
+from tests.support.requests import KEY, TOKEN, Grant, InBackground, by_command, send_request
 from tests.support.resp import OK
-from tests.support.scripted import Received, ScriptedNode
+from tests.support.scripted_node import Received, ScriptedNode
 from tests.support.steps import Argv, handshake
 
 _core: Any = importlib.import_module("redbolt._core")
@@ -74,10 +74,10 @@ GIL_HOLDER_PROGRAM = """
 import ctypes, time
 import redbolt
 from redbolt._engine import engine_for
-from tests.support.leases import keep
+from tests.support.leases import acquire_and_renew
 
 urls, lease, seconds = given
-kept = keep(engine_for(tuple(map(redbolt.Node.from_url, urls)), "native"), lease=lease)
+kept = acquire_and_renew(engine_for(tuple(map(redbolt.Node.from_url, urls)), "native"), lease=lease)
 sys.stdout.write("holding\\n")
 sys.stdout.flush()
 sleep = ctypes.PyDLL(None).poll  # PyDLL keeps the GIL while it calls
@@ -147,8 +147,8 @@ def voluntary_switches(thread: str) -> int:
 @needs_proc
 def test_watchdog_is_woken_only_if_a_renewal_becomes_the_earliest_due(valkeys: LocalNodes) -> None:
     engine = engine_of(*valkeys)
-    first = keep(engine)
-    last = keep(engine, b"another")
+    first = acquire_and_renew(engine)
+    last = acquire_and_renew(engine, b"another")
     threads = non_python_threads()  # the watchdog is one of them
     started = sum(map(voluntary_switches, threads))
     now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, SECOND_NS))
@@ -177,7 +177,7 @@ def armed_timers() -> dict[int, int]:
 @needs_proc
 def test_the_watchdog_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
     """After a suspend, the timerfd expires, but a poll timeout would not. Each run rearms the timer."""
-    lease = keep(engine_of(valkey))
+    lease = acquire_and_renew(engine_of(valkey))
     [(timer, clock_id)] = eventually(armed_timers).items()
     assert clock_id == time.CLOCK_BOOTTIME
     in_a_nanosecond = (ctypes.c_long * 4)(0, 0, 0, 1)
@@ -201,7 +201,7 @@ import os, subprocess
 import redbolt
 from redbolt._engine import engine_for
 from tests.support.clients import eventually
-from tests.support.leases import keep
+from tests.support.leases import acquire_and_renew
 
 def descriptors():
     kinds = []
@@ -213,7 +213,7 @@ def descriptors():
     return kinds.count("socket")
 
 url, look = given
-kept = keep(engine_for((redbolt.Node.from_url(url),), "native"), lease=1.0)
+kept = acquire_and_renew(engine_for((redbolt.Node.from_url(url),), "native"), lease=1.0)
 eventually(lambda: kept.renewal.renewed)
 parents = descriptors()
 reader, writer = os.pipe()
@@ -307,7 +307,7 @@ def test_ten_thousand_leases_use_little_memory_and_leak_none(valkey: LocalNode) 
 
 def test_the_wake_event_lives_as_long_as_the_renewal(valkey: LocalNode, clock: Clock) -> None:
     engine = engine_of(valkey)
-    lease = keep(engine, command=None)
+    lease = acquire_and_renew(engine, command=None)
     renewal = lease.renewal
     del lease
     gc.collect()
@@ -318,13 +318,13 @@ def test_the_wake_event_lives_as_long_as_the_renewal(valkey: LocalNode, clock: C
 def test_engine_referenced_only_by_its_renewal_keeps_renewing(valkeys: LocalNodes, clock: Clock) -> None:
     """The engine renews, and closes its connections when it is freed, as `tests.conftest` checks."""
     engine = _core.Engine(tuple(redbolt.Node.from_url(node.url) for node in valkeys))
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     renewal = lease.renewal
     del engine, lease
     gc.collect()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     eventually(lambda: renewal.renewed == 1 and not renewal.busy)
-    assert tokens(valkeys) == [TOKEN] * 5
+    assert stored_tokens(valkeys) == [TOKEN] * 5
 
 
 def is_renewal(argv: Argv) -> bool:
@@ -343,14 +343,17 @@ def test_reply_for_a_freed_lease_is_not_counted_for_another_lease(clock: Clock, 
     def reply_to_set(argv: Argv) -> bytes | None:
         return None if is_renewal(argv) and silent.is_set() else OK
 
-    with ScriptedNode(answer=by_name(SET=reply_to_set), background=handshake) as node:
+    with ScriptedNode(answer=by_command(SET=reply_to_set), background=handshake) as node:
         engine = engine_of(node)
-        leases = [keep(engine, b"key:%d" % index, b"token:%d" % index, limit=5.0) for index in range(50)]
-        clock(DUE)
+        leases = [
+            acquire_and_renew(engine, b"key:%d" % index, b"token:%d" % index, limit=5.0)
+            for index in range(50)
+        ]
+        clock(RENEWAL_DUE)
         for lease in leases:
             lease.renewed(1)
         silent.set()
-        clock(DUE)
+        clock(RENEWAL_DUE)
         eventually(lambda: len(renewals(node)) == 100)
         number = renewals(node)[-1].connection
         survivor = leases[7]
@@ -380,17 +383,18 @@ def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: Loca
     """
     nodes = [valkeys[0], valkeys[1], valkeys[2]]
     engine = engine_of(*nodes)
-    leases = [keep(engine, b"key:%d" % index, None, lease=3.0 * SLACK) for index in range(1000)]
+    leases = [acquire_and_renew(engine, b"key:%d" % index, None, lease=3.0 * SLACK) for index in range(1000)]
     random.shuffle(leases)
     quarters = [leases[index * 70 : index * 70 + 70] for index in range(4)]
     others = leases[280:]
     ends = time.monotonic() + 3 * SLACK
 
-    def stop_some(batch: list[Kept]) -> list[bytes]:
+    def stop_some(batch: list[RenewedLease]) -> list[bytes]:
         for lease in batch:
             time.sleep(random.random() * max(0.0, ends - time.monotonic()) / 20)
             lease.renewal.stop()
-            ask(engine, RELEASE, lease.token, key=lease.key)  # may be queued behind a renewal, without a vote
+            # May be queued behind a renewal, without a vote.
+            send_request(engine, RELEASE, lease.token, key=lease.key)
         return [lease.token for lease in batch]
 
     with Monitor(nodes[2]) as monitor:
@@ -428,8 +432,9 @@ def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: Loca
 def test_renewals_beyond_the_backlog_limit_wait_instead_of_failing(valkeys: LocalNodes, clock: Clock) -> None:
     """Too many renewals are due at once for one connection: the rest waits, and does not fail."""
     engine = engine_of(valkeys[0], valkeys[1], valkeys[2])
-    leases = [keep(engine, b"%04d" % index + bytes(4000), None) for index in range(250)]  # a megabyte
-    clock(DUE)
+    # A megabyte.
+    leases = [acquire_and_renew(engine, b"%04d" % index + bytes(4000), None) for index in range(250)]
+    clock(RENEWAL_DUE)
     for lease in leases:
         lease.renewed(1)
     assert [lease.renewal.failed for lease in leases] == [0] * 250
@@ -439,7 +444,7 @@ def test_renewals_beyond_the_backlog_limit_wait_instead_of_failing(valkeys: Loca
 def test_renewal_methods_do_not_deadlock_when_called_from_many_threads(valkeys: LocalNodes) -> None:
     """No thread holds a mutex that the watchdog needs while it waits for the GIL, or the other way round."""
     engine = engine_of(*valkeys)
-    leases = [keep(engine, b"key:%d" % index, None, lease=2.0 * SLACK) for index in range(200)]
+    leases = [acquire_and_renew(engine, b"key:%d" % index, None, lease=2.0 * SLACK) for index in range(200)]
     until_ns = _clock.now_ns() + int(1.5 * SLACK * SECOND_NS)
 
     def use() -> int:
@@ -470,9 +475,9 @@ def test_connection_closed_between_renewals_causes_no_failed_renewal(
     valkeys: LocalNodes, clock: Clock
 ) -> None:
     engine = engine_of(*valkeys)
-    lease = keep(engine)
+    lease = acquire_and_renew(engine)
     for times in range(1, 4):
-        clock(DUE)
+        clock(RENEWAL_DUE)
         lease.renewed(times)
         for node in valkeys:
             raw(node, "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
@@ -482,11 +487,11 @@ def test_connection_closed_between_renewals_causes_no_failed_renewal(
 def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalNodes, clock: Clock) -> None:
     """The node is probed even if there is no other connection and the engine has long been idle."""
     engine = engine_of(*valkeys)
-    lease = keep(engine, limit=0.3)
+    lease = acquire_and_renew(engine, limit=0.3)
     for node in valkeys:
         raw(node, "CLIENT", "KILL", "TYPE", "normal")
     valkeys[1].pause()
-    clock(DUE)
+    clock(RENEWAL_DUE)
     lease.renewed(1)
     eventually(lambda: engine.unavailable() == 0b10, what="it is suspect")
     clock(8)
@@ -536,13 +541,13 @@ def test_a_signal_ends_the_wait_for_a_loss(valkey: LocalNode) -> None:
     def raise_alarm(*_: object) -> None:
         raise Alarm
 
-    lease = keep(engine_of(valkey))
+    lease = acquire_and_renew(engine_of(valkey))
     before = signal.signal(signal.SIGALRM, raise_alarm)
     try:
         signal.setitimer(signal.ITIMER_REAL, 0.1)
         started = time.monotonic()
         with pytest.raises(Alarm):
-            lease.gate.wait(_clock.now_ns() + 20 * SECOND_NS)
+            lease.wake_event.wait(_clock.now_ns() + 20 * SECOND_NS)
         assert time.monotonic() - started < 5 * SLACK
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)

@@ -10,17 +10,17 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNode
-from tests.support.clients import SLACK, eventually, raw, watchdogs
+from tests.support.clients import SLACK, eventually, raw, watchdog_thread_ids
 from tests.support.processes import needs_proc
 from tests.support.programs import finish, program
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture(autouse=True)
 def _no_running_watchdog(engine_kind: str) -> None:
     """Wait until the background threads of earlier tests have ended."""
     redbolt.close()
-    eventually(lambda: not watchdogs(engine_kind), 20)
+    eventually(lambda: not watchdog_thread_ids(engine_kind), 20)
 
 
 @pytest.mark.every_case
@@ -29,10 +29,10 @@ def _no_running_watchdog(engine_kind: str) -> None:
 def test_watchdog_exits_soon_after_the_last_lease_is_released(engine_kind: str, valkey: LocalNode) -> None:
     for _ in range(2):
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
-            eventually(lambda: len(watchdogs(engine_kind)) == 1)
+            eventually(lambda: len(watchdog_thread_ids(engine_kind)) == 1)
             time.sleep(1.2)  # the watchdog keeps running while there is a lease to renew
-            assert len(watchdogs(engine_kind)) == 1
-        eventually(lambda: not watchdogs(engine_kind), 3, "it ends")
+            assert len(watchdog_thread_ids(engine_kind)) == 1
+        eventually(lambda: not watchdog_thread_ids(engine_kind), 3, "it ends")
 
 
 @pytest.mark.slow
@@ -42,7 +42,7 @@ def test_watchdog_is_not_restarted_for_each_lock(engine_kind: str, valkey: Local
     end = time.monotonic() + 1.5
     while time.monotonic() < end:
         with redbolt.Lock(valkey.url, "name", engine=engine_kind):
-            seen |= watchdogs(engine_kind)
+            seen |= watchdog_thread_ids(engine_kind)
     assert 1 <= len(seen) <= 2
 
 
@@ -54,13 +54,13 @@ def test_close_stops_renewals_and_then_the_watchdog_thread(engine_kind: str, val
         valkey.url, "name", 5 * SLACK, renew=True, engine=engine_kind, on_lost=lambda *_: loss_reported.set()
     )
     assert lock.acquire()
-    eventually(lambda: watchdogs(engine_kind))
+    eventually(lambda: watchdog_thread_ids(engine_kind))
     redbolt.close()
-    with check_of_time():
+    with timing_check():
         assert loss_reported.wait(2 * SLACK)
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
-    eventually(lambda: not watchdogs(engine_kind), 0.9, "it ends at once")
+    eventually(lambda: not watchdog_thread_ids(engine_kind), 0.9, "it ends at once")
     assert raw(valkey, "PTTL", "name") > 0  # the lease ends by itself
     with redbolt.Lock(valkey.url, "another", engine=engine_kind) as again:
         assert again.held
@@ -80,7 +80,7 @@ def test_the_watchdog_sends_pending_undos_before_it_ends(engine_kind: str, valke
     finally:
         valkey.resume()
     eventually(lambda: raw(valkey, "EXISTS", "name") == 0)
-    eventually(lambda: not watchdogs(engine_kind), 20, "it ends")
+    eventually(lambda: not watchdog_thread_ids(engine_kind), 20, "it ends")
 
 
 @needs_proc

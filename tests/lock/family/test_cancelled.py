@@ -11,7 +11,7 @@ import pytest
 import redbolt.asyncio
 from redbolt.local import LocalNode
 from tests.support.clients import raw
-from tests.support.event_loops import gone, soon
+from tests.support.event_loops import eventually_async, wait_until_keys_gone
 from tests.support.tasks import in_tasks
 
 LOCK_TYPES = ["ReadLock", "WriteLock", "FairLock", "FencedLock", "Semaphore", "MultiLock"]
@@ -47,13 +47,13 @@ async def test_cancelled_waiter_leaves_no_keys_on_the_server(
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting
-    await soon(lambda: sorted(raw(valkey, "KEYS", "*")) == before)
+    await eventually_async(lambda: sorted(raw(valkey, "KEYS", "*")) == before)
     await holder.release()
     other = make_lock(lock_type, valkey.url, engine_kind)
     assert await other.acquire(blocking_timeout=5)
     await other.release()
     if lock_type not in ("FencedLock", "Semaphore"):
-        await gone([valkey])
+        await wait_until_keys_gone([valkey])
 
 
 async def cancel_after(task: asyncio.Task[Any], iterations: int) -> Any:
@@ -85,7 +85,7 @@ async def test_cancelled_multi_lock_release_still_frees_all_members(
         await held.wait()
         ending.set()
         await cancel_after(holding, iterations)
-        await gone([valkey])
+        await wait_until_keys_gone([valkey])
 
 
 @pytest.mark.slow
@@ -97,10 +97,10 @@ async def test_multi_lock_acquire_cancelled_twice_leaves_no_keys(engine_kind: st
     await held_lock.acquire()
     for iterations in range(12):
         waiting = asyncio.create_task(r.multi_lock(*"abcde", timeout=60).acquire())
-        await soon(lambda: len(raw(valkey, "KEYS", "*")) == 5)
+        await eventually_async(lambda: len(raw(valkey, "KEYS", "*")) == 5)
         waiting.cancel()
         await cancel_after(waiting, iterations)
-        await soon(lambda: raw(valkey, "KEYS", "*") == [b"e"])
+        await eventually_async(lambda: raw(valkey, "KEYS", "*") == [b"e"])
     await held_lock.release()
 
 
@@ -114,5 +114,5 @@ async def test_cancelled_plain_semaphore_acquire_leaks_no_permits(
     for iterations in range(60):
         if await cancel_after(asyncio.create_task(sem.acquire(2)), iterations % 6):
             await sem.release(2)
-    await soon(lambda: raw(valkey, "GET", "name") == b"50")
-    await soon(lambda: raw(valkey, "KEYS", "*") == [b"name"])
+    await eventually_async(lambda: raw(valkey, "GET", "name") == b"50")
+    await eventually_async(lambda: raw(valkey, "KEYS", "*") == [b"name"])

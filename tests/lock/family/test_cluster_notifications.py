@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from redbolt.local import LocalCluster
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import APIS, Actors
 from tests.support.clients import Client, raw
 
 REDISSON_OWNER = "8743c9c0-0795-4907-87fd-6c719a6b4586:1"
@@ -29,7 +29,7 @@ def cluster() -> Iterator[LocalCluster]:
         yield cluster
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("lock_type", CHANNELS)
 def test_release_is_published_on_redissons_sharded_channel(
     engine_kind: str, cluster: LocalCluster, lock_type: str, api: str

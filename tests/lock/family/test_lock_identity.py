@@ -13,7 +13,7 @@ from redis.asyncio.cluster import RedisCluster
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalCluster
-from tests.support.all_nodes import ask_all
+from tests.support.all_nodes import run_on_all
 from tests.support.clients import eventually, raw
 from tests.support.event_loops import awaited
 from tests.support.requests import InBackground
@@ -124,7 +124,7 @@ def test_reentry_works_with_the_same_nodes_in_another_order(engine_kind, valkeys
     assert inner.acquire(blocking=False)
     outer.release()
     inner.release()
-    assert ask_all(valkeys, "EXISTS", "name") == [1, 1, 0, 0, 0]
+    assert run_on_all(valkeys, "EXISTS", "name") == [1, 1, 0, 0, 0]
 
 
 def test_downgrade_works_and_upgrade_raises_through_another_client(engine_kind, valkey, module):

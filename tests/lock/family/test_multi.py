@@ -14,8 +14,8 @@ from redbolt import LockLost, LockNotOwned
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.deployments import stable_count, ttl_queries
 from tests.support.twemproxy import sharding_proxy
-from tests.support.waiting import settled, ttl_queries
 
 
 def make_multi_lock(actors: Actors, *locks: Any, **options: Any) -> Any:
@@ -207,7 +207,7 @@ def test_multi_lock_refreshes_earlier_members_after_waiting_for_a_later_member(
     queries = ttl_queries(actors.server)
     waiting = actor.start(lock.acquire)
     eventually(lambda: second._wait_queue.waiters and ttl_queries(actors.server) > queries)
-    settled(lambda: ttl_queries(actors.server))  # the clock jump would time out a request in flight
+    stable_count(lambda: ttl_queries(actors.server))  # the clock jump would time out a request in flight
     clock(6 if lease_state in ("aged", "removed") else 11)
     actors.ask("PEXPIRE", "a", 4000 if lease_state == "aged" else 0)
     if lease_state == "taken":

@@ -6,7 +6,7 @@ from redis import Redis, ResponseError
 from redbolt import NodesUnavailable
 from redbolt.compat.redis_py import Lock
 from tests.engine.test_unknown_errors import Proxy
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import APIS, Actors
 from tests.support.clients import eventually, raw
 from tests.support.resp import error
 
@@ -34,7 +34,7 @@ class FailingProxy(Proxy):
         return error("ERR backend failed")
 
 
-@pytest.mark.parametrize("api", WAYS)
+@pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("name", CALLS)
 def test_counter_update_is_not_applied_twice_after_a_proxy_error(engine_kind, valkey, api, name):
     kind, call, expected = CALLS[name]

@@ -14,7 +14,7 @@ import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
 from tests.support.actors import Actor, Actors
 from tests.support.clients import SLACK, eventually
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 READER = re.compile(rb"[0-9a-f-]{36}@[\w.-]+/\d+:\d+")
 WRITER = re.compile(rb"[0-9a-f-]{36}@[\w.-]+/\d+:\d+:write")
@@ -197,7 +197,7 @@ def test_read_and_write_leases_are_renewed(actors: Actors) -> None:
         one.do(side.acquire)
         renewal = one.do(lambda side=side: side.lease.renewal)
         eventually(lambda renewal=renewal: renewal.renewed >= 3, 10)
-        with check_of_time(LockLost):
+        with timing_check(LockLost):
             assert one.do(side.owned)
             one.do(side.release)
     assert not two.do(lambda: short.read.held)

@@ -11,10 +11,10 @@ import redbolt.asyncio
 from redbolt import LockLost
 from redbolt._redis.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
-from tests.support.all_nodes import ask_all
+from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def make_lock(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **options: Any) -> Any:
@@ -30,7 +30,7 @@ def test_reentrant_redlock_can_be_reentered_with_a_minority_of_nodes_down(
         raw(node, "SCRIPT", "LOAD", REENTRANT_ACQUIRE.variants[-1][1])
     lock = make_lock(valkeys, engine_kind, timeout=10)
     with lock:
-        assert all(ask_all(valkeys, "EXISTS", "name"))
+        assert all(run_on_all(valkeys, "EXISTS", "name"))
         valkeys[0].kill()
         valkeys[1].kill()
         with make_lock(valkeys, engine_kind, timeout=10):
@@ -50,8 +50,8 @@ def test_reentrant_redlock_survives_key_loss_on_each_node_in_sequence(
 ) -> None:
     """A renewal restores the key where it is missing, and the release also deletes the restored keys."""
     lock = make_lock(valkeys, engine_kind, timeout=0.6 * SLACK, renew=True)
-    with check_of_time(LockLost), lock:
-        eventually(lambda: all(ask_all(valkeys, "EXISTS", "name")))
+    with timing_check(LockLost), lock:
+        eventually(lambda: all(run_on_all(valkeys, "EXISTS", "name")))
         for node in valkeys:
             raw(node, "DEL", "name")
             eventually(lambda node=node: raw(node, "EXISTS", "name"))

@@ -14,7 +14,7 @@ import redbolt
 from redbolt import LockError, LockLost, LockNotOwned, NodesUnavailable, SetupError
 from redbolt.local import LocalNode
 from tests.support.actors import Actors
-from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
 
 
@@ -251,7 +251,7 @@ def test_random_plain_semaphore_calls_match_a_model(actors: Actors, seed: int) -
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_lost_reply_leaks_no_plain_semaphore_permits(engine_kind: str, valkey: LocalNode, then: Any) -> None:
     with FaultProxy(valkey) as proxy:
-        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=engine_kind, node_timeout=BRIEF)
+        sem = redbolt.PlainSemaphore(proxy.url, "name", engine=engine_kind, node_timeout=SHORT_NODE_TIMEOUT)
         sem.set_permits(5)
         assert sem.acquire()
         assert sem.release() == 5
@@ -260,7 +260,7 @@ def test_lost_reply_leaks_no_plain_semaphore_permits(engine_kind: str, valkey: L
             acquired = sem.acquire(3, blocking=False)
         except NodesUnavailable:
             acquired = False
-        proxy.heal()
+        proxy.clear_faults()
 
         def settled_permits() -> bytes | None:
             """The free permits, or None while a failed acquire is not undone yet."""

@@ -10,7 +10,7 @@ from redbolt.local import LocalNode
 from tests.lock.test_arguments import INVALID_DURATIONS
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import NIL
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv
 
 NODE_TIMEOUT = 1.0 * SLACK

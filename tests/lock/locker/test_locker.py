@@ -24,12 +24,12 @@ from tests.lock.locker.helpers import (
     expect_ttl,
     reply_as_held,
 )
-from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
-from tests.support.requests import InBackground, by_name
+from tests.support.requests import InBackground, by_command
 from tests.support.resp import NIL, OK, error
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 
 def key_states(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
@@ -40,7 +40,7 @@ def key_states(servers: Sequence[LocalNode], key: str = "key") -> list[Any]:
 # ---- acquire, extend, release ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_a_token_can_be_acquired_extended_and_released(
     style, engine_kind: str, nodes: LocalNodes, count: int
 ) -> None:
@@ -68,7 +68,7 @@ def test_the_key_is_exactly_the_name(locks: Locks, servers: list[LocalNode]) -> 
         expect_all_reply(servers, 0, "DBSIZE")
 
 
-@each_way
+@each_api
 def test_a_held_key_cannot_be_acquired_by_any_client(
     locks: Locks, servers: list[LocalNode], style, engine_kind, actors: Actors
 ) -> None:
@@ -104,7 +104,7 @@ def test_token_may_be_non_utf8_bytes(locks: Locks, servers: list[LocalNode]) -> 
     assert locks.release("key", b"\xff\xfe") is True
 
 
-@each_way
+@each_api
 def test_a_wrong_token_changes_nothing(locks: Locks, servers: list[LocalNode]) -> None:
     token = acquire_on_all(locks, servers)
     before = key_states(servers)
@@ -145,7 +145,7 @@ def test_extend_and_release_after_expiry_change_nothing(locks: Locks, servers: l
     assert locks.release("key", after) is True
 
 
-@each_way
+@each_api
 def test_a_second_release_returns_false(locks: Locks, servers: list[LocalNode]) -> None:
     token = acquire_on_all(locks, servers)
     assert locks.release("key", token) is True
@@ -173,7 +173,7 @@ def test_a_key_of_another_type_counts_as_locked_and_is_unchanged(
 
 @pytest.mark.parametrize(("tries", "delay"), [(1, 60.0), (2, 45.0), (5, 60.0), (3, 0.0)])
 def test_acquire_uses_the_configured_attempt_count_and_backoff(
-    style, engine_kind: str, count: int, pauses: list[float], tries: int, delay: float
+    style, engine_kind: str, count: int, backoffs: list[float], tries: int, delay: float
 ) -> None:
     """There is a backoff between two attempts, and none after the last attempt."""
     with ExitStack() as stack:
@@ -181,8 +181,8 @@ def test_acquire_uses_the_configured_attempt_count_and_backoff(
         locks = style([node.url for node in nodes], engine_kind, tries, delay)
         assert locks.acquire("key") is None
         eventually(lambda: [attempt_count(node) for node in nodes] == [tries] * count)
-        assert len(pauses) == (tries - 1 if delay else 0)
-        assert all(delay - SLACK <= backoff <= delay for backoff in pauses)
+        assert len(backoffs) == (tries - 1 if delay else 0)
+        assert all(delay - SLACK <= backoff <= delay for backoff in backoffs)
         tokens = {one.argv[2] for node in nodes for one in node.received("SET")}
         assert len(tokens) == tries  # each attempt has its own token, the same for all nodes
 
@@ -190,7 +190,7 @@ def test_acquire_uses_the_configured_attempt_count_and_backoff(
 @pytest.mark.timing
 @pytest.mark.parametrize("style_name", STYLES)
 def test_acquire_makes_three_attempts_by_default(
-    engine_kind: str, pauses: list[float], style_name: str, monkeypatch: pytest.MonkeyPatch
+    engine_kind: str, backoffs: list[float], style_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("redbolt.retry._random.uniform", lambda low, high: high)
 
@@ -201,21 +201,21 @@ def test_acquire_makes_three_attempts_by_default(
 
     with (
         ScriptedNode(answer=reply_as_held) as held_node,
-        ScriptedNode(answer=by_name(SET=error("LOADING"))) as loading_node,
+        ScriptedNode(answer=by_command(SET=error("LOADING"))) as loading_node,
     ):
         assert acquire(held_node.url) is None
-        with check_of_time():
+        with timing_check():
             with pytest.raises(NodesUnavailable, match="LOADING"):
                 acquire(loading_node.url)
             assert (attempt_count(held_node), attempt_count(loading_node)) == (3, 3)
     delay = 0.1 if style_name == "Locker" else 0.2
-    assert len(pauses) == 4
-    assert max(pauses) <= delay
-    with check_of_time():
-        assert max(pauses) > delay / 2
+    assert len(backoffs) == 4
+    assert max(backoffs) <= delay
+    with timing_check():
+        assert max(backoffs) > delay / 2
 
 
-def test_acquire_can_succeed_on_a_retry(style, engine_kind: str, count: int, pauses: list[float]) -> None:
+def test_acquire_can_succeed_on_a_retry(style, engine_kind: str, count: int, backoffs: list[float]) -> None:
     """The token of the successful attempt is returned."""
     with ExitStack() as stack:
         replies = [iter([NIL, NIL, OK]) for _ in range(count)]
@@ -231,7 +231,7 @@ def test_acquire_can_succeed_on_a_retry(style, engine_kind: str, count: int, pau
         assert token is not None
         eventually(lambda: [attempt_count(node) for node in nodes] == [3] * count)
         assert {node.received("SET")[-1].argv[2] for node in nodes} == {token.encode()}
-        assert len(pauses) == 2
+        assert len(backoffs) == 2
 
 
 @pytest.mark.parametrize("foreign", [2, 3])
@@ -288,7 +288,7 @@ def test_threads_sharing_one_locker_exclude_each_other(
     expect_all_reply(servers, 0, "DBSIZE")
 
 
-@each_way
+@each_api
 def test_a_thread_can_release_a_token_that_another_thread_acquired(locks: Locks) -> None:
     token = InBackground(lambda: locks.acquire("key")).result()
     assert token is not None

@@ -22,14 +22,14 @@ from tests.lock.locker.helpers import (
     expect_all_reply,
 )
 from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
-from tests.support.actors import Actors, each_way
+from tests.support.actors import Actors, each_api
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
-from tests.support.requests import InBackground, by_name
+from tests.support.requests import InBackground, by_command
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 INVALID_TOKENS: list[tuple[Any, type[Exception]]] = [
     ("", ValueError),
@@ -47,9 +47,9 @@ INVALID_TOKENS: list[tuple[Any, type[Exception]]] = [
 # ---- invalid arguments ----
 
 
-@each_way
-def test_invalid_key_is_rejected(style, engine_kind: str, silent: ScriptedNode) -> None:
-    locks = style([silent.url], engine_kind)
+@each_api
+def test_invalid_key_is_rejected(style, engine_kind: str, unused_node: ScriptedNode) -> None:
+    locks = style([unused_node.url], engine_kind)
     for name, error_type in INVALID_NAMES:
         for operation in (
             lambda name: locks.acquire(name),
@@ -62,23 +62,23 @@ def test_invalid_key_is_rejected(style, engine_kind: str, silent: ScriptedNode) 
             assert "name" in error_message(error_type, locks.extend, name, "token", 1_000)
 
 
-@each_way
-def test_invalid_token_is_rejected(style, engine_kind: str, silent: ScriptedNode) -> None:
-    locks = style([silent.url], engine_kind)
+@each_api
+def test_invalid_token_is_rejected(style, engine_kind: str, unused_node: ScriptedNode) -> None:
+    locks = style([unused_node.url], engine_kind)
     for token, error_type in INVALID_TOKENS:
         assert "token" in error_message(error_type, locks.release, "key", token)
         assert "token" in error_message(error_type, locks.extend, "key", token, 1_000)
 
 
-@each_way
-def test_invalid_duration_is_rejected(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
-    locker = actors.classes.Locker(silent.url, engine=engine_kind)
+@each_api
+def test_invalid_duration_is_rejected(engine_kind: str, actors: Actors, unused_node: ScriptedNode) -> None:
+    locker = actors.classes.Locker(unused_node.url, engine=engine_kind)
     for value, error_type in INVALID_DURATIONS:
         assert "timeout" in error_message(error_type, locker.acquire, "key", value)
         assert "timeout" in error_message(error_type, locker.acquire, "key", timeout=value)
         assert "seconds" in error_message(error_type, locker.extend, "key", "token", value)
         assert "node_timeout" in error_message(
-            error_type, Locker, silent.url, node_timeout=value, engine=engine_kind
+            error_type, Locker, unused_node.url, node_timeout=value, engine=engine_kind
         )
     non_number: Any
     for non_number in (None, {}):
@@ -89,11 +89,11 @@ def test_invalid_duration_is_rejected(engine_kind: str, actors: Actors, silent: 
         assert "no validity" in error_message(ValueError, locker.extend, "key", "token", short)
 
 
-@each_way
+@each_api
 def test_invalid_retry_times_and_retry_delay_are_rejected(
-    engine_kind: str, actors: Actors, silent: ScriptedNode
+    engine_kind: str, actors: Actors, unused_node: ScriptedNode
 ) -> None:
-    locker = actors.classes.Locker(silent.url, engine=engine_kind)
+    locker = actors.classes.Locker(unused_node.url, engine=engine_kind)
     value: Any
     error_type: type[Exception]
     for value, error_type in INVALID_COUNTS:
@@ -104,8 +104,8 @@ def test_invalid_retry_times_and_retry_delay_are_rejected(
         assert "retry_delay" in error_message(error_type, locker.acquire, "key", retry_delay=value)
 
 
-def test_invalid_locker_constructor_arguments_are_rejected(silent: ScriptedNode) -> None:
-    url = silent.url
+def test_invalid_locker_constructor_arguments_are_rejected(unused_node: ScriptedNode) -> None:
+    url = unused_node.url
     prefix: Any
     for prefix in (None, 1, ["x"]):
         assert "prefix" in error_message(TypeError, Locker, url, prefix=prefix)
@@ -120,8 +120,10 @@ def test_invalid_locker_constructor_arguments_are_rejected(silent: ScriptedNode)
     error_message(ValueError, Locker, "http://127.0.0.1")
 
 
-def test_prefix_plus_key_over_the_length_limit_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
-    locker = Locker(silent.url, prefix="x" * 40_000, engine=engine_kind)
+def test_prefix_plus_key_over_the_length_limit_is_rejected(
+    engine_kind: str, unused_node: ScriptedNode
+) -> None:
+    locker = Locker(unused_node.url, prefix="x" * 40_000, engine=engine_kind)
     for operation in (
         lambda key: locker.acquire(key),
         lambda key: locker.release(key, "token"),
@@ -130,14 +132,16 @@ def test_prefix_plus_key_over_the_length_limit_is_rejected(engine_kind: str, sil
         assert "prefix and name" in error_message(ValueError, operation, "x" * 40_000)
 
 
-def test_missing_or_extra_locker_arguments_raise_type_error(engine_kind: str, silent: ScriptedNode) -> None:
-    locker: Any = Locker(silent.url, engine=engine_kind)
+def test_missing_or_extra_locker_arguments_raise_type_error(
+    engine_kind: str, unused_node: ScriptedNode
+) -> None:
+    locker: Any = Locker(unused_node.url, engine=engine_kind)
     error_message(TypeError, locker.acquire)
     error_message(TypeError, locker.acquire, "key", 30, 3, 0.1, True)
     error_message(TypeError, locker.acquire, "key", ttl=30)
     error_message(TypeError, locker.release, "key")
     error_message(TypeError, locker.extend, "key", "token")
-    error_message(TypeError, Locker, silent.url, "prefix")
+    error_message(TypeError, Locker, unused_node.url, "prefix")
 
 
 # ---- the arguments of Locker ----
@@ -190,7 +194,7 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
         expect_all_reply(servers, 0, "DBSIZE")
 
 
-@each_way
+@each_api
 def test_prefix_is_prepended_to_every_key(engine_kind: str, actors: Actors, valkey: LocalNode) -> None:
     for prefix in ("locks:", b"\xff:"):
         locker = actors.classes.Locker(valkey.url, prefix=prefix, engine=engine_kind)
@@ -233,9 +237,9 @@ def test_default_node_timeout_matches_lock_and_redlock(
         )
         eventually(lambda: proxy.bytes_up > 0 or not waiting.is_alive())
         clock(5)
-        with check_of_time(), pytest.raises(NodesUnavailable, match=f"within {expected_ms} ms"):
+        with timing_check(), pytest.raises(NodesUnavailable, match=f"within {expected_ms} ms"):
             waiting.result()
-        proxy.heal()
+        proxy.clear_faults()
         redbolt.close()
 
 
@@ -245,7 +249,7 @@ def test_the_engine_argument_selects_the_engine(engine_kind: str, valkey: LocalN
 
 
 def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, EVAL=b":1\r\n")) as node:
         locker = Locker(node.url, engine=engine_kind)
         assert locker.acquire("key") is not None
         assert locker.acquire("key", 0.7) is not None
@@ -258,6 +262,6 @@ def test_the_timeout_argument_is_the_ttl_in_seconds(engine_kind: str) -> None:
     assert sent[4][2:] == (b"1", b"key", b"token", b"5000")
 
 
-def test_repr_shows_the_nodes_but_no_password(silent: ScriptedNode) -> None:
-    text = repr(Locker(silent.url.replace("//", "//ann:s3cret@")))
-    assert text == f"<Locker on 127.0.0.1:{silent.port}>"
+def test_repr_shows_the_nodes_but_no_password(unused_node: ScriptedNode) -> None:
+    text = repr(Locker(unused_node.url.replace("//", "//ann:s3cret@")))
+    assert text == f"<Locker on 127.0.0.1:{unused_node.port}>"

@@ -22,12 +22,12 @@ from tests.lock.locker.helpers import (
     expect_ttl,
 )
 from tests.lock.test_interrupts import Instruction, Interrupt, expect_no_tokens, run_with_interrupt
-from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
-from tests.support.requests import WARM_UP_KEY, by_name
+from tests.support.requests import WARM_UP_KEY, by_command
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.signals import Interrupted
 from tests.support.steps import Argv
 
@@ -60,9 +60,9 @@ def test_all_operations_work_with_a_minority_of_nodes_down(
                     server.resume()
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_each_call_raises_an_error_without_a_majority(
-    style, actors: Actors, engine_kind: str, servers: list[LocalNode], pauses: list[float]
+    style, actors: Actors, engine_kind: str, servers: list[LocalNode], backoffs: list[float]
 ) -> None:
     # A recorded backoff is instant; a short one may be skipped.
     delay = 5 if actors.api == "threads" else 0.01
@@ -76,7 +76,7 @@ def test_each_call_raises_an_error_without_a_majority(
         locks.acquire("another key")
     assert set(caught.value.causes) == addresses(servers[:bad])
     if actors.api == "threads":  # backoffs in tasks are not recorded
-        assert len(pauses) == 2  # there were three tries
+        assert len(backoffs) == 2  # there were three tries
     with pytest.raises(NodesUnavailable, match="cannot extend") as caught:
         locks.extend("key", token, 20_000)
     assert set(caught.value.causes) == addresses(servers[:bad])
@@ -86,9 +86,9 @@ def test_each_call_raises_an_error_without_a_majority(
     expect_all_reply(servers[bad:], 0, "DBSIZE")
 
 
-@each_way
+@each_api
 def test_an_authentication_error_is_raised_without_a_retry(
-    style, engine_kind: str, servers: list[LocalNode], pauses: list[float]
+    style, engine_kind: str, servers: list[LocalNode], backoffs: list[float]
 ) -> None:
     urls = [url.replace("//", "//ann:s3cret@") for url in urls_of(servers)]
     locks = style(urls, engine_kind, tries=3, delay=5.0)
@@ -101,7 +101,7 @@ def test_an_authentication_error_is_raised_without_a_retry(
         assert set(caught.value.causes) <= addresses(servers)
         assert len(caught.value.causes) > len(servers) // 2
         assert "s3cret" not in str(caught.value)
-    assert pauses == []  # there was no second try
+    assert backoffs == []  # there was no second try
     with pytest.raises(ReleaseUnconfirmed):
         locks.release("key", "token")
     expect_all_reply(servers, 0, "DBSIZE")
@@ -164,7 +164,7 @@ def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_k
         clock(2)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_late, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=reply_late, EVAL=b":1\r\n")) as node:
         locks = style([node.url], engine_kind, node_timeout=60.0)
         for _ in range(2):
             locks.extend(WARM_UP_KEY.decode(), "token", 1_000)

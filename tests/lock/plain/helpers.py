@@ -10,7 +10,7 @@ import redbolt
 import redbolt.retry
 from redbolt import NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 
 SCHEDULING_DELAY = 0.15 * SLACK
 """The longest time in seconds that a runnable thread may wait to be scheduled."""
@@ -29,7 +29,7 @@ class LockServers:
         if len(self.nodes) == 1:
             return self.classes.Lock(self.nodes[0].url, name, timeout, engine=self.engine_kind, **options)
         urls = [node.url for node in self.nodes]
-        options.setdefault("node_timeout", PATIENT)
+        options.setdefault("node_timeout", LONG_NODE_TIMEOUT)
         return self.classes.RedLock(urls, name, timeout, engine=self.engine_kind, **options)
 
     def ask(self, *argv: str | bytes | int) -> list[Any]:

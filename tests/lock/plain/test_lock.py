@@ -18,13 +18,13 @@ import redbolt
 import redbolt.retry
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
-from tests.support.actors import each_way, each_way_and_loop
+from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program
 from tests.support.resp import OK, reply
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def grant_everything(argv: Argv) -> bytes | None:
@@ -36,7 +36,7 @@ def grant_everything(argv: Argv) -> bytes | None:
 # ---- acquire and release ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_acquire_sets_random_token_with_ttl_and_release_deletes_it(any_servers: LockServers) -> None:
     lock = any_servers.lock(timeout=50)
     assert lock.acquire() is True
@@ -118,7 +118,7 @@ def test_key_always_has_ttl_during_acquire_and_extend(engine_kind: str, node: Lo
         watching.result(5)
 
 
-@each_way
+@each_api
 def test_second_lock_object_cannot_acquire_held_lock(servers: LockServers) -> None:
     with servers.lock() as lock:
         token = servers.token(lock)
@@ -169,7 +169,7 @@ def test_non_blocking_acquire_of_held_lock_returns_false_immediately(
     with servers.lock():
         started = time.monotonic()
         assert servers.lock(**options).acquire(**arguments) is False
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < SCHEDULING_DELAY
 
 
@@ -193,11 +193,11 @@ def test_acquire_of_held_lock_returns_false_after_blocking_timeout(
         assert servers.lock(sleep=0.03, **options).acquire(**arguments) is False
         took = time.monotonic() - started
         assert took >= 0.1
-        with check_of_time():
+        with timing_check():
             assert took < 0.1 + SCHEDULING_DELAY
 
 
-@each_way
+@each_api
 def test_custom_token_is_stored_and_works_for_extend_and_release(any_servers: LockServers) -> None:
     lock = any_servers.lock()
     for token in (

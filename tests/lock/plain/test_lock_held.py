@@ -13,17 +13,17 @@ import redbolt.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import LockServers
-from tests.support.actors import Actors, each_way, each_way_and_loop
-from tests.support.clients import BRIEF, SLACK, eventually
+from tests.support.actors import Actors, each_api, each_api_and_loop
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 # ---- local state, and queries ----
 
 
-@each_way
+@each_api
 def test_new_lock_is_not_held_and_opens_no_connection(engine_kind: str, actors: Actors) -> None:
     with ScriptedNode() as node:
         lock = actors.classes.Lock(node.url, "name", engine=engine_kind)
@@ -53,7 +53,7 @@ def test_lease_exposes_key_token_and_length(servers: LockServers) -> None:
     assert not lease.held
 
 
-@each_way
+@each_api
 def test_locked_reports_whether_any_client_holds_the_lock(any_servers: LockServers) -> None:
     lock, other = any_servers.lock(), any_servers.lock()
     assert lock.locked() is False
@@ -64,7 +64,7 @@ def test_locked_reports_whether_any_client_holds_the_lock(any_servers: LockServe
     assert other.locked() is False
 
 
-@each_way
+@each_api
 def test_owned_is_true_only_while_servers_store_callers_token(any_servers: LockServers) -> None:
     lock = any_servers.lock()
     assert lock.owned() is False
@@ -81,7 +81,7 @@ def test_owned_is_true_only_while_servers_store_callers_token(any_servers: LockS
     assert lock.owned() is False
 
 
-@each_way
+@each_api
 def test_owned_is_false_after_lease_expires(servers: LockServers, clock: Callable[[float], None]) -> None:
     lock = servers.lock()
     lock.acquire()
@@ -89,7 +89,7 @@ def test_owned_is_false_after_lease_expires(servers: LockServers, clock: Callabl
     assert lock.owned() is False
 
 
-@each_way
+@each_api
 def test_repr_shows_lock_name_and_nodes(servers: LockServers) -> None:
     text = repr(servers.lock("a name"))
     assert text.startswith(f"<{'Lock' if len(servers.nodes) == 1 else 'RedLock'} b'a name' on ")
@@ -100,7 +100,7 @@ def test_repr_shows_lock_name_and_nodes(servers: LockServers) -> None:
 # ---- release ----
 
 
-@each_way
+@each_api
 def test_releasing_a_deleted_key_raises_lock_lost(any_servers: LockServers) -> None:
     lock = any_servers.lock()
     lock.acquire()
@@ -127,12 +127,12 @@ def test_release_does_not_delete_another_clients_token(any_servers: LockServers)
 
 @pytest.mark.timing
 def test_acquire_succeeds_after_unconfirmed_release(servers: LockServers) -> None:
-    lock = servers.lock(node_timeout=BRIEF)
+    lock = servers.lock(node_timeout=SHORT_NODE_TIMEOUT)
     lock.acquire()
     with paused(*servers.nodes):
         with pytest.raises(ReleaseUnconfirmed):
             lock.release()
-    with check_of_time():
+    with timing_check():
         assert lock.acquire(sleep=0.01, blocking_timeout=2 * SLACK) is True
     assert lock.owned()
     lock.release()
@@ -142,7 +142,7 @@ def test_acquire_succeeds_after_unconfirmed_release(servers: LockServers) -> Non
 # ---- extend and reacquire ----
 
 
-@each_way
+@each_api
 def test_extend_adds_to_remaining_ttl(any_servers: LockServers, clock: Callable[[float], None]) -> None:
     lock = any_servers.lock(timeout=100)
     lock.acquire()
@@ -157,7 +157,7 @@ def test_extend_adds_to_remaining_ttl(any_servers: LockServers, clock: Callable[
     assert 150_000 - used_ms - 1 <= lock.lease.length_ms <= 110_001
 
 
-@each_way
+@each_api
 def test_reacquire_resets_ttl_to_full_lease(any_servers: LockServers, clock: Callable[[float], None]) -> None:
     with any_servers.lock(timeout=100) as lock:
         token = any_servers.token(lock)
@@ -170,7 +170,7 @@ def test_reacquire_resets_ttl_to_full_lease(any_servers: LockServers, clock: Cal
         assert any_servers.token(lock) == token
 
 
-@each_way
+@each_api
 def test_extending_expired_lease_raises_lock_lost(
     servers: LockServers, clock: Callable[[float], None]
 ) -> None:
@@ -203,7 +203,7 @@ def test_shorter_of_old_and_new_validity_applies_while_extend_is_in_flight(
         extending = background.submit(lock.extend, seconds, True)
         eventually(lambda: proxy.bytes_up > up, what="the command is under way")
         assert min_seconds < lock.left() <= max_seconds
-        proxy.heal()
+        proxy.clear_faults()
         assert extending.result(2 * SLACK) is True
         assert seconds * 0.9 < lock.left() <= seconds
         lock.release()
@@ -226,7 +226,7 @@ def lose_lock(servers: LockServers, lock: redbolt.Lock, how: str, clock: Callabl
         lock.release()
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_with_block_acquires_on_entry_and_releases_on_exit(servers: LockServers) -> None:
     lock = servers.lock()
     with lock as entered:
@@ -237,7 +237,7 @@ def test_with_block_acquires_on_entry_and_releases_on_exit(servers: LockServers)
     servers.expect_value(None)
 
 
-@each_way
+@each_api
 def test_with_block_raises_lock_timeout_if_key_is_taken(servers: LockServers) -> None:
     with servers.lock() as lock:
         token = servers.token(lock)
@@ -262,7 +262,7 @@ def test_with_block_raises_nodes_unavailable_without_quorum(servers: LockServers
             pytest.fail("this block must not run")
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("raise_on_release_error", [True, False])
 @pytest.mark.parametrize("how", LOSSES)
 def test_exception_in_with_block_takes_precedence_over_release_error(
@@ -277,7 +277,7 @@ def test_exception_in_with_block_takes_precedence_over_release_error(
     assert LOSSES[how] in note
 
 
-@each_way
+@each_api
 def test_with_block_raises_lock_lost_if_lease_expired_or_key_was_deleted(
     servers: LockServers, clock: Callable[[float], None]
 ) -> None:
@@ -293,7 +293,7 @@ def test_with_block_raises_lock_lost_if_lease_expired_or_key_was_deleted(
             servers.ask("DEL", "name")
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("how", LOSSES)
 def test_release_error_is_logged_if_raise_on_release_error_is_false(
     servers: LockServers, clock, how: str, caplog: pytest.LogCaptureFixture
@@ -311,7 +311,7 @@ def test_release_error_is_logged_if_raise_on_release_error_is_false(
     assert LOSSES[how] in record.getMessage()
 
 
-@each_way
+@each_api
 def test_nested_with_block_raises_and_keeps_lock_held(servers: LockServers) -> None:
     with servers.lock() as lock:
         token = servers.token(lock)

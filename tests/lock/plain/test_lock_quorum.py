@@ -13,7 +13,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
 from tests.support.clients import raw
 from tests.support.faults import paused
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def test_node_timeout_defaults_to_client_socket_timeout(engine_kind: str, valkey
             lock.acquire(blocking=False)
         took = time.monotonic() - started
         assert took >= 0.1
-        with check_of_time():
+        with timing_check():
             assert took < 0.1 + SCHEDULING_DELAY
 
 
@@ -117,5 +117,5 @@ def test_blocking_acquire_without_quorum_raises_after_one_lease_length(servers: 
         servers.lock(timeout=0.1, sleep=0.02).acquire()
     took = time.monotonic() - started
     assert took >= 0.1
-    with check_of_time():
+    with timing_check():
         assert took < 0.15 + SCHEDULING_DELAY

@@ -13,15 +13,15 @@ import redbolt.retry
 from redbolt import LockError, LockNotOwned, LockTimeout
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import LockServers
-from tests.support.actors import each_way_and_loop
+from tests.support.actors import each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
-from tests.support.requests import elsewhere
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import writes
+from tests.support.requests import run_in_other_thread
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import write_commands
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_other_thread_cannot_see_extend_or_release_lease(servers: LockServers) -> None:
     lock = servers.lock()
     lock.acquire()
@@ -29,17 +29,17 @@ def test_other_thread_cannot_see_extend_or_release_lease(servers: LockServers) -
     with Monitor(servers.nodes[0]) as monitor:
         for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             with pytest.raises(LockNotOwned, match=r"held by (another|this caller)") as caught:
-                elsewhere(operation)
+                run_in_other_thread(operation)
             assert type(caught.value) is LockNotOwned
         with pytest.raises(LockError, match="this caller already holds"):
             lock.acquire()
-        assert writes(monitor.seen()) == []
-    assert elsewhere(lambda: lock.held) is False
-    assert elsewhere(lambda: lock.left()) == 0.0
-    assert elsewhere(lambda: lock.lease) is None
-    assert elsewhere(lock.owned) is False
-    assert elsewhere(lock.locked) is True
-    assert elsewhere(lambda: lock.acquire(blocking=False)) is False
+        assert write_commands(monitor.seen()) == []
+    assert run_in_other_thread(lambda: lock.held) is False
+    assert run_in_other_thread(lambda: lock.left()) == 0.0
+    assert run_in_other_thread(lambda: lock.lease) is None
+    assert run_in_other_thread(lock.owned) is False
+    assert run_in_other_thread(lock.locked) is True
+    assert run_in_other_thread(lambda: lock.acquire(blocking=False)) is False
     assert lock.owned()
     lock.release()
 
@@ -47,7 +47,7 @@ def test_other_thread_cannot_see_extend_or_release_lease(servers: LockServers) -
         with lock:
             return lock.held
 
-    assert elsewhere(whole_cycle) is True
+    assert run_in_other_thread(whole_cycle) is True
 
 
 @pytest.mark.parametrize("thread_local", [True, False])
@@ -67,21 +67,21 @@ def test_thread_reusing_dead_holders_id_does_not_inherit_lock(
     assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_any_thread_can_extend_and_release_if_thread_local_is_false(servers: LockServers) -> None:
     lock = servers.lock(thread_local=False)
     lock.acquire()
-    assert elsewhere(lambda: lock.held) is True
-    assert elsewhere(lock.owned) is True
-    assert elsewhere(lambda: lock.extend(20)) is True
+    assert run_in_other_thread(lambda: lock.held) is True
+    assert run_in_other_thread(lock.owned) is True
+    assert run_in_other_thread(lambda: lock.extend(20)) is True
     assert lock.left() > 25
     assert (
-        elsewhere(lambda: lock.acquire(blocking=False)) is False
+        run_in_other_thread(lambda: lock.acquire(blocking=False)) is False
     )  # the other thread did not acquire the lock
     assert lock.owned()
     with pytest.raises(LockError, match="already"):
         lock.acquire()
-    elsewhere(lock.release)
+    run_in_other_thread(lock.release)
     assert not lock.held
     with pytest.raises(LockNotOwned):
         lock.release()
@@ -113,7 +113,7 @@ def test_failed_acquire_keeps_other_threads_lease_if_thread_local_is_false(
     eventually(lambda: servers.refusals(), what="it was refused once")
     lock.release()
     lock.acquire(blocking=False)  # this lease is newer than the lease that the waiter saw
-    with check_of_time():  # else the waiter's last try may have found the lock free
+    with timing_check():  # else the waiter's last try may have found the lock free
         assert time.monotonic() - started < wait_timeout
 
     token = servers.token(lock)

@@ -5,14 +5,14 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually, raw, urls_of
-from tests.support.lock_uses import limit_ms
+from tests.support.lock_uses import reported_timeout_ms
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
-pytestmark = each_way
+pytestmark = each_api
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def proxies(valkeys):
         fault_proxies = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
         yield fault_proxies
         for proxy in fault_proxies:
-            proxy.heal()
+            proxy.clear_faults()
         redbolt.close()
 
 
@@ -59,14 +59,14 @@ def test_acquire_and_release_survive_latency_spike_on_all_servers(make_lock, pro
 def test_redlock_waits_one_second_for_unresponsive_majority(make_lock, proxies, timeout):
     for proxy in proxies[1:]:
         proxy.hold()
-    assert limit_ms(make_lock(timeout=timeout)) == 1000
+    assert reported_timeout_ms(make_lock(timeout=timeout)) == 1000
 
 
 @pytest.mark.timing
 def test_split_vote_waits_only_briefly_for_unresponsive_server(make_lock, proxies, valkeys):
     raw(valkeys[0], "SET", "name", "somebody else's")
     proxies[2].hold()
-    assert limit_ms(make_lock()) < 500
+    assert reported_timeout_ms(make_lock()) < 500
 
 
 @pytest.mark.timing

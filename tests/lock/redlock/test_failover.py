@@ -16,11 +16,11 @@ from redbolt import NodesUnavailable
 from redbolt._redis.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.key_trackers import watchers
+from tests.support.key_trackers import tracking_clients
 from tests.support.middlebox import Middlebox
-from tests.support.requests import InBackground, anew, attempt, by_name, causes, said
+from tests.support.requests import InBackground, attempt, by_command, causes, node_votes, with_new_engines
 from tests.support.resp import OK, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 NAME = "name"
 
@@ -119,7 +119,7 @@ def test_tracking_waiter_acquires_lock_on_new_primary(make, endpoint: PrimaryEnd
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
     lock = make(endpoint.url, blocking_timeout=20 * SLACK)
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: watchers(endpoint.old), what="it listens")
+    eventually(lambda: tracking_clients(endpoint.old), what="it listens")
     endpoint.fail_over()
     assert waiting.result(10)
     assert raw(endpoint.new, "GET", NAME) not in (None, b"somebody else's")
@@ -161,14 +161,14 @@ def test_server_state_error_is_retried_once_on_new_connection(
 ) -> None:
     """The command is sent again on a new connection. If the reply is the same there, it is reported."""
     replies = [OK, error(text), OK, error(text), error(text)]
-    for expected in anew([[YES, YES], [YES, FAULT]]):
+    for expected in with_new_engines([[YES, YES], [YES, FAULT]]):
         remaining_replies = iter(replies[:3] if expected[1] == YES else [OK, *replies[3:]])
-        with ScriptedNode(answer=by_name(SET=lambda _, left=remaining_replies: next(left))) as node:  # type: ignore[misc]
+        with ScriptedNode(answer=by_command(SET=lambda _, left=remaining_replies: next(left))) as node:  # type: ignore[misc]
             engine = engine_of(node.url)
             votes = attempt(engine)
-            assert said(votes) == [YES]
+            assert node_votes(votes) == [YES]
             time.sleep(0.11)  # the minimum time between two connects
             votes = attempt(engine)
-            assert said(votes) == expected[1:]
+            assert node_votes(votes) == expected[1:]
             assert causes(votes) == [""] if expected[1] == YES else [text]
             assert len(node.peers) == 2

@@ -13,16 +13,16 @@ from redbolt._engine import Engine, Settings
 from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF
 from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
 from redbolt.local import LocalNodes
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.event_loops import Asker, run
-from tests.support.leases import keep, settled, tokens
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.event_loops import LoopClient, run
+from tests.support.leases import acquire_and_renew, stored_tokens, wait_for_replies
 from tests.support.proxy import FaultProxy
-from tests.support.renewing import count, lease_of, once_more
-from tests.support.requests import KEY, TOKEN, ask, attempt, by_name, said
+from tests.support.renewed_locks import lease_of, renewal_count, wait_for_renewal
+from tests.support.requests import KEY, TOKEN, attempt, by_command, node_votes, send_request
 from tests.support.resp import OK, PONG, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, hang_up, send, tell, wait, was_reset
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NODE_TIMEOUT = 0.5  # seconds (x SLACK) for a reply
 RETIRE_AFTER = 9  # seconds after which a silent connection is retired: over four node timeouts
@@ -54,8 +54,8 @@ def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clo
     raw(last, "SET", KEY, lease_of(lock).token, "PX", 30_000)  # restore the key as a renewal would
     if how == "renewal":
         clock(1.2)
-        eventually(lambda: count(lock) and lock.left() > 28)
-        once_more(lock, 1)
+        eventually(lambda: renewal_count(lock) and lock.left() > 28)
+        wait_for_renewal(lock, 1)
     proxies[0].refuse()
     proxies[0].reset_connections()
     expires_in = lock.left() + 0.5  # the first node's key, which cannot be renewed any more
@@ -66,23 +66,25 @@ def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clo
         with pytest.raises(redbolt.NodesUnavailable):
             lock.reacquire()
 
-    proxies[2].heal()  # the silent connection ends, and its undo follows
+    proxies[2].clear_faults()  # the silent connection ends, and its undo follows
     eventually(lambda: not raw(last, "EXISTS", KEY))
     clock(expires_in - 10.2)
     raw(first, "DEL", KEY)
-    other = redbolt.RedLock([server.url for server in servers], KEY, engine=engine_kind, node_timeout=PATIENT)
+    other = redbolt.RedLock(
+        [server.url for server in servers], KEY, engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT
+    )
     assert other.acquire(blocking=False)
     assert not lock.held
     other.release()
 
 
 def extend_in_a_thread(engine: Engine, key: bytes) -> int:
-    return ask(engine, EXTEND, TOKEN, b"60000", key=key, quorum=3).verdict
+    return send_request(engine, EXTEND, TOKEN, b"60000", key=key, quorum=3).verdict
 
 
 def extend_on_a_loop(engine: Engine, key: bytes) -> int:
     async def main() -> int:
-        asker = Asker(engine)
+        asker = LoopClient(engine)
         try:
             return (await asker.ask(EXTEND, TOKEN, b"60000", key=key, quorum=3)).verdict
         finally:
@@ -103,9 +105,9 @@ def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
     eventually(lambda: extend(engine, b"other") == GRANTED)  # a MultiLock has one token for all its keys
     assert extend(engine, KEY) == UNDECIDED
 
-    proxies[2].heal()
-    eventually(lambda: tokens(servers) == [TOKEN, TOKEN, None])
-    settled(engine)
+    proxies[2].clear_faults()
+    eventually(lambda: stored_tokens(servers) == [TOKEN, TOKEN, None])
+    wait_for_replies(engine)
     raw(servers[2], "SET", KEY, TOKEN)
     eventually(lambda: extend(engine, KEY) == GRANTED)
 
@@ -114,7 +116,7 @@ def test_node_with_unanswered_delete_does_not_count_toward_extend_quorum(
     engine_of, valkeys, proxies, clock
 ) -> None:
     """Such a delete may follow a granted lock's write that the node rejected as an unknown command."""
-    proxies[2].heal()
+    proxies[2].clear_faults()
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
     assert attempt(engine, lease=60, quorum=3).verdict == GRANTED
     proxies[2].drop_reply()
@@ -131,15 +133,16 @@ def test_undo_precedes_renewal_when_only_renewal_connection_is_left(
     engine_of, valkeys, proxies, clock
 ) -> None:
     """Only the renewal connection is left, and the node accepts no new connection."""
-    proxies[2].heal()
+    proxies[2].clear_faults()
     engine = engine_of(*(proxy.url for proxy in proxies))
-    renewed_lease = keep(engine, lease=4.5)  # so short that the connection is not probed as an idle one
+    # So short that the connection is not probed as an idle one.
+    renewed_lease = acquire_and_renew(engine, lease=4.5)
     clock(1.55)
     renewed_lease.granted(1)
     eventually(lambda: not renewed_lease.renewal.busy)
     proxies[2].refuse()
     proxies[2].drop_reply("EXISTS", then="reset")
-    assert ask(engine, EXISTS, quorum=3).verdict == UNDECIDED
+    assert send_request(engine, EXISTS, quorum=3).verdict == UNDECIDED
     engine.undo(KEY, TOKEN, 0b100)
     eventually(lambda: not raw(valkeys[2], "EXISTS", KEY), what="the undo was sent")
     raw(valkeys[0], "DEL", KEY)
@@ -161,14 +164,14 @@ def test_write_acknowledged_on_retired_connection_is_undone(engine_of, valkeys, 
     """The node may have executed the write after all deletes on other connections."""
     late = threading.Event()
     first = [expect("SET"), expect_end(), wait(late), send(OK), hang_up()]
-    with ScriptedNode(first, answer=by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")) as node:
+    with ScriptedNode(first, answer=by_command(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")) as node:
         engine = engine_of(valkeys[0].url, valkeys[1].url, node.url)
         assert attempt(engine, lease=60, limit=NODE_TIMEOUT).verdict == GRANTED
         clock(RETIRE_AFTER)
         eventually(lambda: node.received("EVAL"))
         early = len(node.received("EVAL"))
         late.set()
-        settled(engine)
+        wait_for_replies(engine)
         assert len(node.received("EVAL")) > early
         engine.close()
 
@@ -201,10 +204,10 @@ def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
     engine_of, valkeys, late_error, on_loop
 ) -> None:
     """The node confirms the extension, and then gets the delete. The lease would have no quorum."""
-    slow, servers, limit_ns = SlowNode(), list(valkeys)[:2], int(PATIENT * 1e9)
+    slow, servers, limit_ns = SlowNode(), list(valkeys)[:2], int(LONG_NODE_TIMEOUT * 1e9)
 
     async def main() -> None:
-        sender = Asker(engine).line if on_loop else engine
+        sender = LoopClient(engine).connections if on_loop else engine
 
         async def collect_votes(call, *arguments):
             votes = engine.votes()
@@ -238,7 +241,7 @@ def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
             sender.undo(KEY, TOKEN, 0b100)
             eventually(lambda: node.received("EVAL")[scripts:])
         votes = await collect_votes(extend)
-        assert (votes.verdict, said(votes)[2]) == (UNDECIDED, FAULT)
+        assert (votes.verdict, node_votes(votes)[2]) == (UNDECIDED, FAULT)
         eventually(lambda: node.received()[-1].name == "EVAL", what="the delete has followed")
 
     with ScriptedNode(answer=slow) as node:
@@ -258,16 +261,16 @@ def test_retired_connection_is_reset_if_server_never_closes_it(engine_of, clock)
         eventually(lambda: was_reset(peer))
 
     first = [expect("SET"), expect("EVAL"), expect_end(), tell(retired), wait(expired)]
-    answer = by_name(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")
+    answer = by_command(PING=PONG, EXISTS=b":0\r\n", EVAL=b":0\r\n")
     with ScriptedNode([*first, Step("is reset", is_reset), hang_up()], answer=answer) as node:
         engine = engine_of(node.url)
         assert attempt(engine, lease=60, limit=0.1).verdict == UNDECIDED
         clock(RETIRE_AFTER)
-        with check_of_time():
+        with timing_check():
             assert retired.wait(5 * SLACK)
         clock(31)
         expired.set()
-        settled(engine)
-        with check_of_time():
+        wait_for_replies(engine)
+        with timing_check():
             node.check()
         engine.close()

@@ -26,12 +26,12 @@ from tests.lock.locker.helpers import (
     reply_as_held,
 )
 from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
-from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused
-from tests.support.requests import InBackground, by_name
+from tests.support.requests import InBackground, by_command
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv
 
 REFUSED_RESULT = {"validity": False, "token": None, "validity_ms": 0, "servers": 0}
@@ -78,7 +78,7 @@ def named_lock(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> Re
 # ---- the mapping ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_lock_returns_mapping_with_validity_token_and_server_count(
     manager: RedLock, servers: list[LocalNode]
 ) -> None:
@@ -117,7 +117,7 @@ def test_validity_is_ttl_minus_elapsed_time_and_drift(
         clock(elapsed)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_late)) as node:
+    with ScriptedNode(answer=by_command(SET=reply_late)) as node:
         manager = RedLock([node.url], node_timeout=60, clock_drift_factor=factor, engine=engine_kind)
         result = manager.lock("order:1", 10_000)
         max_validity_ms = 10_000 - 1000 * elapsed - drift_ms
@@ -134,7 +134,7 @@ def test_validity_is_measured_from_start_of_successful_attempt(
         clock(8)
         return next(replies)
 
-    with ScriptedNode(answer=by_name(SET=reply, TYPE=b"+string\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=reply, TYPE=b"+string\r\n")) as node:
         manager = RedLock([node.url], node_timeout=60, retry_delay=0, engine=engine_kind)
         result = manager.lock("order:1", 10_000)
         assert 10_000 - 8_000 - 102 - 500 * SLACK < result["validity_ms"] <= 10_000 - 8_000 - 102
@@ -149,7 +149,7 @@ def test_lock_granted_after_validity_expired_raises_and_is_undone(
         clock(0.95)
         return OK
 
-    with ScriptedNode(answer=by_name(SET=reply_late, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=reply_late, EVAL=b":1\r\n")) as node:
         manager = RedLock(
             [node.url], node_timeout=60, retry_count=1, clock_drift_factor=0.1, engine=engine_kind
         )
@@ -194,7 +194,7 @@ def test_signatures_and_defaults_match_documentation() -> None:
 
 
 def test_retry_count_and_retry_delay_apply_to_lock_method_but_not_acquire(
-    engine_kind: str, pauses: list[float]
+    engine_kind: str, backoffs: list[float]
 ) -> None:
     with ScriptedNode(answer=reply_as_held) as node:
         manager = RedLock(
@@ -203,15 +203,15 @@ def test_retry_count_and_retry_delay_apply_to_lock_method_but_not_acquire(
         )  # fmt: skip
         assert manager.lock("order:1", 30_000) == REFUSED_RESULT
         assert attempt_count(node) == 4
-        assert [round(pause + 0.4) for pause in pauses] == [7, 7, 7]
-        pauses.clear()
+        assert [round(pause + 0.4) for pause in backoffs] == [7, 7, 7]
+        backoffs.clear()
         assert manager.acquire() is False
         assert attempt_count(node) == 6
-        assert [round(pause + 0.4) for pause in pauses] == [5]
+        assert [round(pause + 0.4) for pause in backoffs] == [5]
 
 
 def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
-    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, EVAL=b":1\r\n")) as node:
         manager = RedLock([node.url], engine=engine_kind, node_timeout=NODE_TIMEOUT)
         for ttl_ms in (3, 700, 12_345, 86_400_000):
             if ttl_ms > 3:
@@ -224,7 +224,7 @@ def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
         assert node.received("EVAL")[-1].argv[2:] == (b"1", b"order:1", b"token", b"777")
 
 
-@each_way
+@each_api
 def test_prefix_is_prepended_to_resource(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> None:
     manager = actors.classes.RedLock(
         urls_of(servers), prefix="locks:", engine=engine_kind, node_timeout=NODE_TIMEOUT
@@ -292,13 +292,13 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
 # ---- without a name ----
 
 
-@each_way
+@each_api
 def test_unnamed_redlock_rejects_acquire_and_is_never_held(
-    engine_kind: str, actors: Actors, silent: ScriptedNode
+    engine_kind: str, actors: Actors, unused_node: ScriptedNode
 ) -> None:
     for lock in (
-        actors.classes.RedLock([silent.url], engine=engine_kind),
-        actors.classes.RedLock([silent.url], None, prefix="p:", engine=engine_kind),
+        actors.classes.RedLock([unused_node.url], engine=engine_kind),
+        actors.classes.RedLock([unused_node.url], None, prefix="p:", engine=engine_kind),
     ):
         entered = False
 
@@ -326,13 +326,13 @@ def test_unnamed_redlock_rejects_acquire_and_is_never_held(
         assert lock.lease is None
         assert lock.owned() is False
         assert lock.name is None
-        assert f"127.0.0.1:{silent.port}" in repr(lock)
+        assert f"127.0.0.1:{unused_node.port}" in repr(lock)
         assert repr(lock).startswith("<RedLock ")
 
 
-def test_empty_name_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
+def test_empty_name_is_rejected(engine_kind: str, unused_node: ScriptedNode) -> None:
     for name in ("", b""):
-        assert "name" in error_message(ValueError, RedLock, [silent.url], name, engine=engine_kind)
+        assert "name" in error_message(ValueError, RedLock, [unused_node.url], name, engine=engine_kind)
 
 
 # ---- with a name: both styles side by side ----
@@ -374,7 +374,7 @@ def test_held_lock_can_be_extended_and_released_by_token(
         named_lock.release()
 
 
-@each_way
+@each_api
 def test_extend_accepts_both_named_lock_and_manager_signatures(
     named_lock: RedLock, servers: list[LocalNode]
 ) -> None:
@@ -446,7 +446,7 @@ def test_extend_with_mismatched_arguments_raises_type_error(
     engine_kind: str, args: tuple[Any, ...], options: dict[str, Any], expected_text: str
 ) -> None:
     """Each call raises a TypeError that names the argument, before anything is sent."""
-    with ScriptedNode(answer=by_name(SET=OK, EVAL=b":1\r\n")) as node:
+    with ScriptedNode(answer=by_command(SET=OK, EVAL=b":1\r\n")) as node:
         lock: Any = RedLock([node.url], "name", 10, engine=engine_kind, node_timeout=NODE_TIMEOUT)
         lock.acquire()
         assert expected_text in error_message(TypeError, lock.extend, *args, **options)
@@ -458,9 +458,9 @@ def test_extend_with_mismatched_arguments_raises_type_error(
 # ---- invalid arguments ----
 
 
-@each_way
-def test_invalid_ttl_ms_is_rejected(engine_kind: str, actors: Actors, silent: ScriptedNode) -> None:
-    manager = actors.classes.RedLock([silent.url], engine=engine_kind)
+@each_api
+def test_invalid_ttl_ms_is_rejected(engine_kind: str, actors: Actors, unused_node: ScriptedNode) -> None:
+    manager = actors.classes.RedLock([unused_node.url], engine=engine_kind)
     for value, error in INVALID_TTLS:
         assert "ttl_ms" in error_message(error, manager.lock, "order:1", value)
         assert "ttl_ms" in error_message(error, manager.lock, resource="order:1", ttl_ms=value)
@@ -470,8 +470,8 @@ def test_invalid_ttl_ms_is_rejected(engine_kind: str, actors: Actors, silent: Sc
         )
 
 
-def test_ttl_not_longer_than_clock_drift_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], clock_drift_factor=0.9, engine=engine_kind)
+def test_ttl_not_longer_than_clock_drift_is_rejected(engine_kind: str, unused_node: ScriptedNode) -> None:
+    manager = RedLock([unused_node.url], clock_drift_factor=0.9, engine=engine_kind)
     for operation in (
         lambda ttl_ms: manager.lock("order:1", ttl_ms),
         lambda ttl_ms: manager.extend("order:1", "token", ttl_ms),
@@ -479,18 +479,18 @@ def test_ttl_not_longer_than_clock_drift_is_rejected(engine_kind: str, silent: S
         assert "no validity" in error_message(ValueError, operation, 20)
 
 
-def test_invalid_name_or_resource_is_rejected(engine_kind: str, silent: ScriptedNode) -> None:
-    manager = RedLock([silent.url], engine=engine_kind)
+def test_invalid_name_or_resource_is_rejected(engine_kind: str, unused_node: ScriptedNode) -> None:
+    manager = RedLock([unused_node.url], engine=engine_kind)
     for name, error in INVALID_NAMES:
         assert "name" in error_message(error, manager.lock, name, 30_000)
         assert "name" in error_message(error, manager.unlock, name, "token")
         assert "name" in error_message(error, manager.extend, resource=name, token="token", ttl_ms=30_000)
         if name is not None:
-            assert "name" in error_message(error, RedLock, [silent.url], name, engine=engine_kind)
+            assert "name" in error_message(error, RedLock, [unused_node.url], name, engine=engine_kind)
 
 
-def test_invalid_constructor_arguments_are_rejected(silent: ScriptedNode) -> None:
-    nodes = [silent.url]
+def test_invalid_constructor_arguments_are_rejected(unused_node: ScriptedNode) -> None:
+    nodes = [unused_node.url]
     value: Any
     error: type[Exception]
     for value, error in INVALID_COUNTS:
@@ -513,12 +513,12 @@ def test_invalid_constructor_arguments_are_rejected(silent: ScriptedNode) -> Non
     for value in (0, 2, True, "1"):
         error_message(ValueError if type(value) is int else TypeError, RedLock, nodes, quorum=value)
     error_message(ValueError, RedLock, [])
-    error_message(TypeError, RedLock, silent.url)
+    error_message(TypeError, RedLock, unused_node.url)
     error_message(ValueError, RedLock, nodes, engine="fast")
 
 
-def test_missing_or_extra_arguments_raise_type_error(engine_kind: str, silent: ScriptedNode) -> None:
-    manager: Any = RedLock([silent.url], engine=engine_kind)
+def test_missing_or_extra_arguments_raise_type_error(engine_kind: str, unused_node: ScriptedNode) -> None:
+    manager: Any = RedLock([unused_node.url], engine=engine_kind)
     error_message(TypeError, manager.lock, "order:1")
     error_message(TypeError, manager.lock, "order:1", 30_000, 3)
     error_message(TypeError, manager.lock, "order:1", ttl=30_000)

@@ -9,10 +9,17 @@ import pytest
 
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNodes
-from tests.support.clients import BRIEF, SLACK, eventually, raw
-from tests.support.faults import E, Field, T, absent, values, within
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.faults import (
+    FAULT_TIMEOUT,
+    TOLERANCE,
+    FaultyNodes,
+    finishes_within,
+    key_is_absent,
+    key_values,
+)
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NODE_COUNTS = {"lock": (1, 1), "one of five": (5, 1), "two of five": (5, 2), "all five": (5, 5)}
 NAME = "name"
@@ -21,115 +28,122 @@ NAME = "name"
 @pytest.fixture(params=NODE_COUNTS)
 def faulty_nodes(
     request: pytest.FixtureRequest, engine_kind: str, api: str, fault: str, valkeys: LocalNodes
-) -> Iterator[Field]:
+) -> Iterator[FaultyNodes]:
     """A lock's nodes with open connections, before some of them fail."""
     node_count, faulty_count = NODE_COUNTS[request.param]
-    with Field(valkeys, node_count, faulty_count, fault, engine_kind, api == "tasks") as setup:
+    with FaultyNodes(valkeys, node_count, faulty_count, fault, engine_kind, api == "tasks") as setup:
         setup.warm_up()
         yield setup
 
 
-def check_causes(faulty_nodes: Field, error: NodesUnavailable) -> None:
+def check_causes(faulty_nodes: FaultyNodes, error: NodesUnavailable) -> None:
     """Each cause belongs to a node that failed, and there are enough of them to explain the error."""
     assert set(error.causes) <= faulty_nodes.addresses()
-    assert len(error.causes) >= faulty_nodes.of - faulty_nodes.quorum + 1
+    assert len(error.causes) >= faulty_nodes.node_count - faulty_nodes.quorum + 1
     assert all(error.causes.values())
     for address, cause in error.causes.items():
         assert f"{address}: {cause}" in str(error)
 
 
 @pytest.mark.timing
-def test_acquire_under_fault_succeeds_with_quorum_or_raises_and_leaves_no_key(faulty_nodes: Field) -> None:
+def test_acquire_under_fault_succeeds_with_quorum_or_raises_and_leaves_no_key(
+    faulty_nodes: FaultyNodes,
+) -> None:
     """Without a quorum, the acquire fails within its timeout, names the causes, and leaves no token."""
     lock = faulty_nodes.lock(NAME)
-    faulty_nodes.strike()
-    if faulty_nodes.decided:
-        with within(T + E):
+    faulty_nodes.start_fault()
+    if faulty_nodes.has_quorum:
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE):
             assert lock.acquire()
         assert lock.held
         assert lock.lease is not None
         token = lock.lease.token
-        with check_of_time(LockLost):
-            assert values(faulty_nodes.reachable(), NAME).count(token) >= len(faulty_nodes.good)
-            with within(T + E):
+        with timing_check(LockLost):
+            assert key_values(faulty_nodes.reachable(), NAME).count(token) >= len(faulty_nodes.good)
+            with finishes_within(FAULT_TIMEOUT + TOLERANCE):
                 lock.release()
     else:
-        with within(T + E), pytest.raises(NodesUnavailable) as caught:
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(NodesUnavailable) as caught:
             lock.acquire()
         check_causes(faulty_nodes, caught.value)
         failed = len(caught.value.causes)
         counted = (
-            f"{failed} of {faulty_nodes.of} servers (is|are) unavailable, "
+            f"{failed} of {faulty_nodes.node_count} servers (is|are) unavailable, "
             f"and a quorum needs {faulty_nodes.quorum}"
         )
-        assert caught.match(counted if faulty_nodes.of > 1 else "the server is unavailable")
+        assert caught.match(counted if faulty_nodes.node_count > 1 else "the server is unavailable")
         assert lock.lease is None
     assert not lock.held
     assert lock.left() == 0.0
-    eventually(absent(faulty_nodes.reachable(), NAME), T + E)
-    faulty_nodes.heal()
-    eventually(absent(faulty_nodes.servers(), NAME), 1)
+    eventually(key_is_absent(faulty_nodes.reachable(), NAME), FAULT_TIMEOUT + TOLERANCE)
+    faulty_nodes.clear_faults()
+    eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
 
 
 @pytest.mark.timing
-def test_extend_under_fault_lengthens_lease_only_with_quorum(faulty_nodes: Field) -> None:
+def test_extend_under_fault_lengthens_lease_only_with_quorum(faulty_nodes: FaultyNodes) -> None:
     """A quorum sets the new TTL. Otherwise the old one stays, or the lock is known to be lost."""
     lock = faulty_nodes.lock(NAME, timeout=10)
     assert lock.acquire()
     before = lock.left()
-    faulty_nodes.strike()
+    faulty_nodes.start_fault()
     if faulty_nodes.fault == "emptied" and len(faulty_nodes.bad) >= faulty_nodes.quorum:
-        with within(T + E), pytest.raises(LockLost):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(LockLost):
             lock.extend(20)
         assert not lock.held
-    elif faulty_nodes.decided:
-        with check_of_time(LockLost), within(T + E):
+    elif faulty_nodes.has_quorum:
+        with timing_check(LockLost), finishes_within(FAULT_TIMEOUT + TOLERANCE):
             assert lock.extend(20)
         assert lock.left() < 30
-        with check_of_time():
+        with timing_check():
             assert lock.left() > 29
-        eventually(lambda: all(raw(server, "PTTL", NAME) > 20_000 for server in faulty_nodes.good), T + E)
+        eventually(
+            lambda: all(raw(server, "PTTL", NAME) > 20_000 for server in faulty_nodes.good),
+            FAULT_TIMEOUT + TOLERANCE,
+        )
     else:
-        with within(T + E), pytest.raises(NodesUnavailable) as caught:
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(NodesUnavailable) as caught:
             lock.extend(20)
         check_causes(faulty_nodes, caught.value)
         assert lock.left() <= before
-        with check_of_time():
+        with timing_check():
             assert lock.left() > before - 2
-    faulty_nodes.heal()
+    faulty_nodes.clear_faults()
 
 
 @pytest.mark.timing
-def test_release_under_fault_needs_quorum_and_can_be_retried_if_unconfirmed(faulty_nodes: Field) -> None:
+def test_release_under_fault_needs_quorum_and_can_be_retried_if_unconfirmed(
+    faulty_nodes: FaultyNodes,
+) -> None:
     """An unconfirmed release can be retried until a quorum confirms it, and then raises no error."""
     lock = faulty_nodes.lock(NAME, timeout=10)
     assert lock.acquire()
-    faulty_nodes.strike()
-    if faulty_nodes.fault == "emptied" and len(faulty_nodes.bad) == faulty_nodes.of:
-        with within(T + E), pytest.raises(LockLost):
+    faulty_nodes.start_fault()
+    if faulty_nodes.fault == "emptied" and len(faulty_nodes.bad) == faulty_nodes.node_count:
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(LockLost):
             lock.release()
-    elif faulty_nodes.decided:
-        with check_of_time(LockLost), within(T + E):
+    elif faulty_nodes.has_quorum:
+        with timing_check(LockLost), finishes_within(FAULT_TIMEOUT + TOLERANCE):
             lock.release()
     else:
-        with within(T + E), pytest.raises(ReleaseUnconfirmed) as caught:
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(ReleaseUnconfirmed) as caught:
             lock.release()
         assert set(caught.value.causes) <= faulty_nodes.addresses()
-        assert len(caught.value.causes) >= faulty_nodes.of - faulty_nodes.quorum + 1
+        assert len(caught.value.causes) >= faulty_nodes.node_count - faulty_nodes.quorum + 1
         assert lock.lease is not None
         assert not lock.held
-        eventually(absent(faulty_nodes.reachable(), NAME), T + E)
-        faulty_nodes.heal()
+        eventually(key_is_absent(faulty_nodes.reachable(), NAME), FAULT_TIMEOUT + TOLERANCE)
+        faulty_nodes.clear_faults()
         eventually(lambda: release_again(lock))
     assert lock.lease is None
     assert not lock.held
-    eventually(absent(faulty_nodes.reachable(), NAME), T + E)
-    faulty_nodes.heal()
-    eventually(absent(faulty_nodes.servers(), NAME), 1)
+    eventually(key_is_absent(faulty_nodes.reachable(), NAME), FAULT_TIMEOUT + TOLERANCE)
+    faulty_nodes.clear_faults()
+    eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
 
 
 def release_again(lock) -> bool:
-    with within(T + E):
+    with finishes_within(FAULT_TIMEOUT + TOLERANCE):
         try:
             lock.release()
         except ReleaseUnconfirmed:
@@ -146,37 +160,40 @@ BLOCKING_CASES = ("lock", "two of five", "all five")
 @pytest.mark.parametrize(
     "fault", ["paused", "killed", "cut", "partitioned", "refused", "garbage"], indirect=True
 )
-def test_blocking_acquire_under_fault_retries_until_blocking_timeout(faulty_nodes: Field) -> None:
+def test_blocking_acquire_under_fault_retries_until_blocking_timeout(faulty_nodes: FaultyNodes) -> None:
     """A blocking acquire retries, so a connection reset costs only one attempt."""
     lock = faulty_nodes.lock(NAME, blocking=True, blocking_timeout=BLOCKING_TIMEOUT, sleep=0.01)
-    faulty_nodes.strike()
+    faulty_nodes.start_fault()
     started = time.monotonic()
-    if faulty_nodes.decided or faulty_nodes.fault == "cut":
-        with check_of_time(LockLost):
-            with within(BLOCKING_TIMEOUT + T + E):
+    if faulty_nodes.has_quorum or faulty_nodes.fault == "cut":
+        with timing_check(LockLost):
+            with finishes_within(BLOCKING_TIMEOUT + FAULT_TIMEOUT + TOLERANCE):
                 assert lock.acquire()
-            with within(T + E):
+            with finishes_within(FAULT_TIMEOUT + TOLERANCE):
                 lock.release()
     else:
-        with within(BLOCKING_TIMEOUT + T + E), pytest.raises(NodesUnavailable) as caught:
+        with (
+            finishes_within(BLOCKING_TIMEOUT + FAULT_TIMEOUT + TOLERANCE),
+            pytest.raises(NodesUnavailable) as caught,
+        ):
             lock.acquire()
         assert time.monotonic() - started > BLOCKING_TIMEOUT - 0.005
         check_causes(faulty_nodes, caught.value)
-    eventually(absent(faulty_nodes.reachable(), NAME), T + E)
-    faulty_nodes.heal()
-    eventually(absent(faulty_nodes.servers(), NAME), 1)
+    eventually(key_is_absent(faulty_nodes.reachable(), NAME), FAULT_TIMEOUT + TOLERANCE)
+    faulty_nodes.clear_faults()
+    eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("faulty_nodes", ["all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost"], indirect=True)
-def test_blocking_acquire_succeeds_after_lost_reply(faulty_nodes: Field) -> None:
+def test_blocking_acquire_succeeds_after_lost_reply(faulty_nodes: FaultyNodes) -> None:
     """A connection without replies is replaced after a second."""
     lock = faulty_nodes.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01)
-    faulty_nodes.strike()
-    with check_of_time(LockLost):
-        with within(1.3 * SLACK):
+    faulty_nodes.start_fault()
+    with timing_check(LockLost):
+        with finishes_within(1.3 * SLACK):
             assert lock.acquire()
         lock.release()
 
@@ -184,9 +201,11 @@ def test_blocking_acquire_succeeds_after_lost_reply(faulty_nodes: Field) -> None
 @pytest.mark.timing
 @pytest.mark.parametrize("faulty_nodes", ["lock", "all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["paused", "refused", "partitioned", "killed"], indirect=True)
-def test_blocking_acquire_succeeds_when_nodes_recover(faulty_nodes: Field) -> None:
-    lock = faulty_nodes.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01, node_timeout=BRIEF)
-    faulty_nodes.strike()
+def test_blocking_acquire_succeeds_when_nodes_recover(faulty_nodes: FaultyNodes) -> None:
+    lock = faulty_nodes.lock(
+        NAME, blocking=True, blocking_timeout=5, sleep=0.01, node_timeout=SHORT_NODE_TIMEOUT
+    )
+    faulty_nodes.start_fault()
 
     def use() -> bool:
         got = lock.acquire() and lock.held
@@ -194,8 +213,8 @@ def test_blocking_acquire_succeeds_when_nodes_recover(faulty_nodes: Field) -> No
         return got
 
     waiting = InBackground(use)
-    time.sleep(BRIEF + T)  # let the acquire run into the fault
+    time.sleep(SHORT_NODE_TIMEOUT + FAULT_TIMEOUT)  # let the acquire run into the fault
     assert waiting.is_alive()
-    faulty_nodes.heal()
+    faulty_nodes.clear_faults()
     assert waiting.result(2)
-    eventually(absent(faulty_nodes.servers(), NAME), 1)
+    eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)

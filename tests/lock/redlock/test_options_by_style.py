@@ -12,7 +12,7 @@ from redbolt import NodesUnavailable, Retry
 from redbolt._base.log import warn_once
 from redbolt._lock.attributes import remade
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import Actors, each_way
+from tests.support.actors import Actors, each_api
 from tests.support.clients import eventually, raw
 
 NAMED_STYLE_OPTIONS = {
@@ -36,7 +36,7 @@ def use_manager(manager: Any) -> None:
     assert manager.unlock("resource", manager.lock("resource", 10_000)["token"])
 
 
-@each_way
+@each_api
 def test_manager_style_warns_once_per_ignored_option(
     actors: Actors, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -87,7 +87,7 @@ def test_supported_options_cause_no_warning(
         assert warned_options(caplog) == []
 
 
-@each_way
+@each_api
 def test_manager_style_with_replicas_requires_replica_acknowledgement(actors: Actors) -> None:
     with LocalNodes(2) as (primary, replica):
         raw(primary, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
@@ -110,7 +110,7 @@ def test_manager_style_with_replicas_requires_replica_acknowledgement(actors: Ac
         assert manager.unlock("resource", token)
 
 
-@each_way
+@each_api
 def test_extend_accepts_duration_string(actors: Actors, valkey: LocalNode) -> None:
     lock = actors.lock_on([valkey.url], lock_type="RedLock", timeout=10)
     with lock:

@@ -11,10 +11,19 @@ import pytest
 
 from redbolt import LockLost, LockTimeout, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.faults import FAULTS, HARMLESS, E, Field, T, absent, values, within
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.faults import (
+    FAULT_TIMEOUT,
+    FAULTS,
+    HARMLESS,
+    TOLERANCE,
+    FaultyNodes,
+    finishes_within,
+    key_is_absent,
+    key_values,
+)
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NAME = "name"
 FOREIGN_TOKEN = b"somebody else's token"
@@ -23,9 +32,9 @@ NO_VOTE_FAULTS = [name for name in FAULTS if name not in HARMLESS]
 
 
 @pytest.fixture
-def faulty_nodes(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[Field]:
+def faulty_nodes(engine_kind: str, fault: str, valkeys: LocalNodes) -> Iterator[FaultyNodes]:
     """Five nodes, of which two fail."""
-    with Field(valkeys, 5, 2, fault, engine_kind) as setup:
+    with FaultyNodes(valkeys, 5, 2, fault, engine_kind) as setup:
         setup.warm_up()
         yield setup
 
@@ -42,7 +51,7 @@ class OtherClientsKey:
         self._ttl_ms = ttl_ms
 
     def check(self) -> None:
-        assert values(self.servers, self.name) == [FOREIGN_TOKEN] * len(self.servers)
+        assert key_values(self.servers, self.name) == [FOREIGN_TOKEN] * len(self.servers)
         for server in self.servers:
             youngest = (time.monotonic() - self._written) * 1000
             age = self._ttl_ms - raw(server, "PTTL", self.name)
@@ -51,30 +60,30 @@ class OtherClientsKey:
 
 
 @pytest.mark.timing
-def test_acquire_returns_false_if_a_quorum_holds_another_token(faulty_nodes: Field) -> None:
+def test_acquire_returns_false_if_a_quorum_holds_another_token(faulty_nodes: FaultyNodes) -> None:
     """This holds for any number of other nodes that fail."""
     foreign = OtherClientsKey(faulty_nodes.good)
     lock = faulty_nodes.lock(NAME)
-    faulty_nodes.strike()
+    faulty_nodes.start_fault()
     for _ in range(3):
-        with within(T + E):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE):
             assert lock.acquire() is False
-    with within(0.1 + T + E):
+    with finishes_within(0.1 + FAULT_TIMEOUT + TOLERANCE):
         assert lock.acquire(blocking=True, blocking_timeout=0.1, sleep=0.01) is False
     with pytest.raises(LockTimeout, match="held by somebody else"), lock:
         raise AssertionError("the block ran")
     foreign.check()
-    faulty_nodes.heal()
-    eventually(absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
+    faulty_nodes.clear_faults()
+    eventually(key_is_absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
     foreign.check()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["cut"], indirect=True)
-def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(faulty_nodes: Field) -> None:
+def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(faulty_nodes: FaultyNodes) -> None:
     foreign = OtherClientsKey(faulty_nodes.good[:2])
     lock = faulty_nodes.lock(NAME)
-    faulty_nodes.strike()
+    faulty_nodes.start_fault()
     assert lock.acquire()
     assert lock.owned()
     lock.release()
@@ -83,36 +92,39 @@ def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(faulty
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", [fault for fault in NO_VOTE_FAULTS if fault != "cut"], indirect=True)
-def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(faulty_nodes: Field) -> None:
+def test_acquire_raises_nodes_unavailable_if_two_nodes_refuse_and_two_fail(faulty_nodes: FaultyNodes) -> None:
     """Two of five nodes refuse and two do not answer, so it is unknown whether the lock is taken."""
     foreign = OtherClientsKey(faulty_nodes.good[:2])
     free = faulty_nodes.good[2:]
     lock = faulty_nodes.lock(NAME)
-    faulty_nodes.strike()
-    with within(T + E), pytest.raises(NodesUnavailable) as caught:
+    faulty_nodes.start_fault()
+    with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(NodesUnavailable) as caught:
         lock.acquire()
     expected_message = r"2 of 5 servers are unavailable, the lock is taken on [12], and a quorum needs 3"
-    with check_of_time():
+    with timing_check():
         assert re.search(expected_message, str(caught.value))
         assert set(caught.value.causes) == faulty_nodes.addresses()
-    eventually(absent(free, NAME), T + E)
+    eventually(key_is_absent(free, NAME), FAULT_TIMEOUT + TOLERANCE)
     foreign.check()
-    faulty_nodes.heal()
-    eventually(absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
+    faulty_nodes.clear_faults()
+    eventually(key_is_absent([one.server for one in faulty_nodes.bad if one.server], NAME), 1)
     foreign.check()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", HARMLESS, indirect=True)
-def test_acquire_succeeds_if_only_a_minority_holds_another_token(faulty_nodes: Field) -> None:
+def test_acquire_succeeds_if_only_a_minority_holds_another_token(faulty_nodes: FaultyNodes) -> None:
     foreign = OtherClientsKey(faulty_nodes.good[:2])
     lock = faulty_nodes.lock(NAME)
-    faulty_nodes.strike()
-    with within(T + E):
+    faulty_nodes.start_fault()
+    with finishes_within(FAULT_TIMEOUT + TOLERANCE):
         assert lock.acquire()
     lock.release()
     eventually(
-        absent([*faulty_nodes.good[2:], *(one.server for one in faulty_nodes.bad if one.server)], NAME), 1
+        key_is_absent(
+            [*faulty_nodes.good[2:], *(one.server for one in faulty_nodes.bad if one.server)], NAME
+        ),
+        1,
     )
     foreign.check()
 
@@ -126,24 +138,27 @@ def test_release_and_extend_do_not_change_the_next_holders_key(
     engine_kind: str, fault: str, valkeys: LocalNodes, node_count: int
 ) -> None:
     """The key has expired, and another client has set it: neither extend nor release changes it."""
-    with Field(valkeys, node_count, 1 if node_count > 1 else 0, fault, engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, node_count, 1 if node_count > 1 else 0, fault, engine_kind) as faulty_nodes:
         faulty_nodes.warm_up()
         lock, late = faulty_nodes.lock(NAME), faulty_nodes.lock("late")
         assert lock.acquire()
         assert late.acquire()
         eventually(
-            lambda: None not in values(faulty_nodes.servers(), NAME) + values(faulty_nodes.servers(), "late")
+            lambda: (
+                None
+                not in key_values(faulty_nodes.servers(), NAME) + key_values(faulty_nodes.servers(), "late")
+            )
         )
         foreign = [OtherClientsKey(faulty_nodes.servers(), name) for name in (NAME, "late")]
-        faulty_nodes.strike()
-        with within(T + E), pytest.raises(LockLost):
+        faulty_nodes.start_fault()
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(LockLost):
             lock.release()
-        with within(T + E), pytest.raises(LockLost):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(LockLost):
             late.extend(30)
         assert not late.held
-        with within(T + E), pytest.raises(LockLost):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(LockLost):
             late.release()
-        faulty_nodes.heal()
+        faulty_nodes.clear_faults()
         for one in foreign:
             one.check()
 
@@ -153,17 +168,19 @@ def test_nodes_that_never_had_token_count_toward_release_quorum(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
     """The token is absent on a quorum: two nodes were unreachable when it was set, and two deleted it."""
-    with Field(valkeys, 5, 2, "refused", engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, 5, 2, "refused", engine_kind) as faulty_nodes:
         lock = faulty_nodes.lock(NAME)
-        faulty_nodes.strike()
+        faulty_nodes.start_fault()
         assert lock.acquire()
-        faulty_nodes.heal()
+        faulty_nodes.clear_faults()
         faulty_nodes.good[0].kill()
-        with within(T + E):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE):
             lock.release()
         eventually(
-            absent([*faulty_nodes.good[1:], *(one.server for one in faulty_nodes.bad if one.server)], NAME),
-            T + E,
+            key_is_absent(
+                [*faulty_nodes.good[1:], *(one.server for one in faulty_nodes.bad if one.server)], NAME
+            ),
+            FAULT_TIMEOUT + TOLERANCE,
         )
 
 
@@ -172,19 +189,19 @@ def test_nodes_that_never_had_token_count_toward_release_quorum(
 def test_acquire_raises_if_at_least_half_of_nodes_are_down(
     engine_kind: str, valkeys: LocalNodes, node_count: int, dead: int
 ) -> None:
-    with Field(valkeys, node_count, dead, "refused", engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, node_count, dead, "refused", engine_kind) as faulty_nodes:
         lock = faulty_nodes.lock(NAME)
         faulty_nodes.warm_up()
-        faulty_nodes.strike()
-        with within(T + E), pytest.raises(NodesUnavailable):
+        faulty_nodes.start_fault()
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(NodesUnavailable):
             lock.acquire()
         assert not lock.held
-        eventually(absent(faulty_nodes.good, NAME), T + E)
+        eventually(key_is_absent(faulty_nodes.good, NAME), FAULT_TIMEOUT + TOLERANCE)
 
 
 def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nodes are paused and resumed one after another. Each holder checks that there is no other one."""
-    with Field(valkeys, 5, 0, "paused", engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, 5, 0, "paused", engine_kind) as faulty_nodes:
         inside: list[int] = []
         violations: list[str] = []
         done: list[int] = []
@@ -192,7 +209,7 @@ def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, v
 
         def work(number: int) -> None:
             lock = faulty_nodes.lock(
-                NAME, blocking=True, blocking_timeout=5, sleep=0.002, node_timeout=PATIENT
+                NAME, blocking=True, blocking_timeout=5, sleep=0.002, node_timeout=LONG_NODE_TIMEOUT
             )
             while not stop.is_set():
                 if not lock.acquire():
@@ -219,4 +236,4 @@ def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, v
         assert not violations
         assert len(done) > 20
         assert len(set(done)) == 3
-        eventually(absent(list(valkeys), NAME), 3)
+        eventually(key_is_absent(list(valkeys), NAME), 3)

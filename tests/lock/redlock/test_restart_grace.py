@@ -14,12 +14,12 @@ from redbolt import Locker, LockLost, NodesUnavailable, RedLock, ReentrantLock, 
 from redbolt._engine import Settings
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import Field
+from tests.support.faults import FaultyNodes
 from tests.support.requests import InBackground
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NAME = "name"
 LEASE = 2.0 * SLACK
@@ -47,7 +47,7 @@ def test_restart_with_data_loss_allows_two_holders_only_without_restart_grace(
     engine_kind: str, api: str, valkeys: LocalNodes, grace: float | None
 ) -> None:
     """Three of five nodes have the token. One of them restarts, and forms a quorum with the other two."""
-    with Field(valkeys, 5, 0, "killed", engine_kind, api == "tasks") as faulty_nodes:
+    with FaultyNodes(valkeys, 5, 0, "killed", engine_kind, api == "tasks") as faulty_nodes:
         options: dict[str, Any] = {"restart_grace": grace, "node_timeout": 1.0 * SLACK}
         first = faulty_nodes.lock(NAME, LEASE, quorum=5, **options)
         second = faulty_nodes.lock(NAME, LEASE, **options)
@@ -64,7 +64,7 @@ def test_restart_with_data_loss_allows_two_holders_only_without_restart_grace(
         if grace is not None:
             assert not (second_acquired and held)
 
-        with check_of_time(LockLost):
+        with timing_check(LockLost):
             assert held, "the machine is too slow to tell"
             if grace is None:
                 assert second_acquired

@@ -10,11 +10,11 @@ from redbolt._admin import redis_locks
 from redbolt._cli.commands import cli
 from redbolt._operations import force_unlock, restore, restore_throttle
 from tests.lock.redlock.test_zones import hold, keys_on
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.proxy import FaultProxy
-from tests.support.requests import elsewhere
+from tests.support.requests import run_in_other_thread
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def servers(valkeys):
     return list(valkeys)[:3]
 
 
-@each_way
+@each_api
 def test_release_deletes_key_restored_on_server_that_was_down_at_acquire(actors, servers):
     servers[2].kill()
     lock = actors.lock_on(urls_of(servers), timeout=600)
@@ -36,7 +36,7 @@ def test_release_deletes_key_restored_on_server_that_was_down_at_acquire(actors,
 
 def test_restore_that_follows_a_concurrent_release_is_undone(actors, servers, monkeypatch, clock):
     def release_then_attempt(*arguments, attempt=restore.Attempt):
-        elsewhere(lock.release)
+        run_in_other_thread(lock.release)
         return attempt(*arguments)
 
     lock = actors.lock_on(urls_of(servers), timeout=600, thread_local=False)
@@ -68,7 +68,7 @@ def pace_clock(monkeypatch):
     return lambda seconds: moves.append(int(seconds * 1e9))
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("style", ["extend", "re-entry"])
 @pytest.mark.parametrize("age", [0, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.gate])])
 def test_unanswered_extension_leaves_the_key_on_that_server(actors, servers, style, age, pace_clock):
@@ -76,10 +76,10 @@ def test_unanswered_extension_leaves_the_key_on_that_server(actors, servers, sty
         route = [*servers[:2], proxy]
         extend, release = hold_everywhere(actors, route, style)
         pace_clock(age)
-        proxy.swallow()
+        proxy.blackhole()
         assert extend()
         eventually(lambda: proxy.has_lost_bytes)
-        proxy.heal()  # resets the connection, so that any undo is sent on the next one
+        proxy.clear_faults()  # resets the connection, so that any undo is sent on the next one
 
         with actors.lock_on(urls_of(route), "connected again", quorum=3):
             wait_for_writes(route)
@@ -87,7 +87,7 @@ def test_unanswered_extension_leaves_the_key_on_that_server(actors, servers, sty
         release()
 
 
-@each_way
+@each_api
 @each_style
 def test_key_is_restored_at_most_once_a_second(actors, servers, style, pace_clock):
     extend, release = hold_everywhere(actors, servers, style)
@@ -99,7 +99,7 @@ def test_key_is_restored_at_most_once_a_second(actors, servers, style, pace_cloc
     release()
 
 
-@each_way
+@each_api
 def test_extension_returns_at_the_quorum_between_restores(actors, servers, pace_clock):
     lock = actors.lock_on(urls_of(servers), timeout=3600, node_timeout=600)
     assert lock.acquire()
@@ -110,7 +110,7 @@ def test_extension_returns_at_the_quorum_between_restores(actors, servers, pace_
     assert not lock._lock_engine.unavailable()
 
 
-@each_way
+@each_api
 def test_lease_shorter_than_the_node_timeout_is_restored_on_a_slow_server(actors, servers, pace_clock):
     with FaultProxy(servers[2]) as proxy:
         lock = actors.lock_on(urls_of([*servers[:2], proxy]), timeout=30, node_timeout=60)
@@ -133,7 +133,7 @@ def unlock(servers):
     )
 
 
-@each_way
+@each_api
 @each_style
 def test_unlock_command_deletes_keys_restored_meanwhile(
     actors, forced_engine, servers, style, pace_clock, monkeypatch
@@ -161,7 +161,7 @@ def test_unlock_command_fails_if_the_holder_may_keep_a_quorum(actors, forced_eng
     assert "the holder may still have the lock" in done.output
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(("writer", "left"), [("holder", 0), ("next holder", 1)])
 def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
     actors, servers, monkeypatch, writer, left
@@ -180,7 +180,7 @@ def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
     assert keys_on(servers) == [left] * 3
 
 
-@each_way
+@each_api
 def test_force_unlock_fails_if_the_holder_always_restores(actors, servers, monkeypatch):
     def restore_then_read(*arguments, read=force_unlock._query_tokens):
         for server in servers:

@@ -7,9 +7,9 @@ import pytest
 from redbolt._engine import Settings
 from redbolt._redis.commands import REENTRANT_ACQUIRE, REENTRANT_HAND_OFF
 from redbolt._redis.quorum import GRANTED
-from tests.support.all_nodes import ask_all_async
-from tests.support.clients import PATIENT, raw
-from tests.support.event_loops import Asker, run
+from tests.support.all_nodes import run_on_all_async
+from tests.support.clients import LONG_NODE_TIMEOUT, raw
+from tests.support.event_loops import LoopClient, run
 
 
 @pytest.mark.parametrize("on_loop", [False, True], ids=["thread", "loop"])
@@ -22,7 +22,7 @@ def test_slow_node_misses_only_one_write_after_script_flush(engine_of, valkeys, 
 
     async def write(sender, key: bytes, quorum: int) -> None:
         votes = engine.votes()
-        settings = Settings(60_000, quorum, 0, int(PATIENT * 1e9), command)
+        settings = Settings(60_000, quorum, 0, int(LONG_NODE_TIMEOUT * 1e9), command)
         result = sender.attempt(votes, key, b"owner of " + key, settings, extra)
         if on_loop:
             await result
@@ -32,10 +32,10 @@ def test_slow_node_misses_only_one_write_after_script_flush(engine_of, valkeys, 
         slow.pause()
         await write(sender, key, 2)
         slow.resume()
-        await ask_all_async(servers, "PING")  # make sure that the late reply has been read
+        await run_on_all_async(servers, "PING")  # make sure that the late reply has been read
 
     async def main() -> None:
-        sender = Asker(engine).line if on_loop else engine
+        sender = LoopClient(engine).connections if on_loop else engine
         await write(sender, b"first", 3)
         raw(slow, "SCRIPT", "FLUSH")
 

@@ -7,10 +7,10 @@ import pytest
 
 import redbolt
 from redbolt._waiting import split_vote
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ def hold(actors, urls, style):
     )
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("style", ["extend", "re-entry", "manager"])
 def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, style, clock):
     extend, release = hold(actors, urls_of(servers), style)
@@ -62,7 +62,7 @@ def test_one_extension_restores_the_key_on_a_restarted_server(actors, servers, s
     eventually(lambda: keys_on(servers) == [0, 0, 0])
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("style", ["extend", "re-entry", "manager"])
 def test_extension_restores_the_key_on_a_server_slower_than_the_quorum(
     actors, servers, proxies, style, clock
@@ -77,7 +77,7 @@ def test_extension_restores_the_key_on_a_server_slower_than_the_quorum(
     eventually(lambda: keys_on(servers) == [0, 0, 0])
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("was_lost", [False, True])
 def test_extend_then_unlock_by_another_client_leaves_no_restored_key(actors, servers, proxies, was_lost):
     extend, _ = hold(actors, urls_of(proxies), "manager")
@@ -92,7 +92,7 @@ def test_extend_then_unlock_by_another_client_leaves_no_restored_key(actors, ser
         assert keys_on(servers) == [0, 0, 0]
 
 
-@each_way
+@each_api
 @pytest.mark.timing
 def test_manager_with_default_timeout_restores_key_on_high_latency_server(actors, servers, proxies):
     manager = actors.classes.RedLock(urls_of(proxies), engine=actors.engine_kind)
@@ -102,7 +102,7 @@ def test_manager_with_default_timeout_restores_key_on_high_latency_server(actors
     eventually(lambda: raw(servers[2], "DEL", "name"))
     proxies[2].delay(0.06, 0.06)
     assert manager.extend("name", token, 60_000)
-    with check_of_time():
+    with timing_check():
         assert keys_on(servers) == [1, 1, 1]
 
 
@@ -118,7 +118,7 @@ def test_restore_that_follows_a_concurrent_unlock_is_undone(actors, servers, mon
     eventually(lambda: keys_on(servers) == [0, 0, 0])
 
 
-@each_way
+@each_api
 def test_resume_restores_key_on_server_that_lacks_it(actors, servers):
     for server in servers[:2]:
         raw(server, "SET", "name", "passed on")
@@ -130,7 +130,7 @@ def test_resume_restores_key_on_server_that_lacks_it(actors, servers):
         eventually(lambda: keys_on(servers) == [1, 1, 1])
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("options", [{"blocking": False}, {"blocking_timeout": 0}])
 @pytest.mark.parametrize("third", ["taken", "dead"])
 def test_last_attempt_is_retried_after_a_split_vote(actors, servers, proxies, monkeypatch, options, third):
@@ -159,7 +159,7 @@ def test_skipped_job_warns_only_if_no_host_has_a_quorum(forced_engine, servers, 
     assert ("is skipped" in caplog.text) == warns
 
 
-@each_way
+@each_api
 @pytest.mark.slow
 @pytest.mark.timing
 def test_simultaneous_acquires_from_three_zones_have_one_winner(actors, servers, background):

@@ -9,7 +9,7 @@ import pytest
 import redbolt
 from redbolt import LockError, LockLost
 from redbolt._base.log import warn_once
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 
 LEASE = 600
@@ -25,7 +25,7 @@ def scripts_run(node):
     return sum(entry["calls"] for name, entry in stats.items() if name.startswith("cmdstat_eval"))
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     "kind", ["reentrant_lock", "reentrant_red_lock", "fenced_lock", "fair_lock", "read", "write"]
 )
@@ -49,7 +49,7 @@ def test_nested_acquire_and_release_send_no_commands(actors, engine_kind, valkey
     assert not raw(valkey, "EXISTS", "name")
 
 
-@each_way
+@each_api
 def test_nested_acquire_does_not_reset_lease(local_lock, clock):
     with local_lock() as lock:
         clock(LEASE / 2)
@@ -58,7 +58,7 @@ def test_nested_acquire_does_not_reset_lease(local_lock, clock):
         assert lock.left() < LEASE / 2
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     ("outer", "inner"),
     [
@@ -92,7 +92,7 @@ def test_shortened_lease_is_restored_by_nested_lock(local_lock):
             assert lock.left() > 60
 
 
-@each_way
+@each_api
 def test_server_hold_count_excludes_local_reentries_in_mixed_nesting(lock_server, local_lock):
     default = lock_server.lock(timeout=LEASE)
     with default, local_lock():
@@ -102,7 +102,7 @@ def test_server_hold_count_excludes_local_reentries_in_mixed_nesting(lock_server
     assert lock_server.locks() == []
 
 
-@each_way
+@each_api
 def test_extend_in_nested_block_persists_after_block_exits(lock_server, local_lock):
     with local_lock() as lock:
         with lock:
@@ -130,7 +130,7 @@ def test_out_of_order_releases_keep_lock_and_stop_renewal_with_last_renewing_hol
     assert lock_server.locks() == []
 
 
-@each_way
+@each_api
 def test_expired_lease_is_not_reentered(lock_server, local_lock, clock):
     lock = local_lock()
     assert lock.acquire()
@@ -143,7 +143,7 @@ def test_expired_lease_is_not_reentered(lock_server, local_lock, clock):
         lock.release()
 
 
-@each_way
+@each_api
 def test_expiry_calls_nested_on_lost_and_fails_nested_release(local_lock, clock):
     reasons = queue.SimpleQueue()
     outer, inner = local_lock(), local_lock(on_lost=lambda lease, reason: reasons.put(reason))
@@ -157,7 +157,7 @@ def test_expiry_calls_nested_on_lost_and_fails_nested_release(local_lock, clock)
         inner.release()
 
 
-@each_way
+@each_api
 def test_deleted_key_is_reported_by_final_release(lock_server, local_lock):
     lock = local_lock()
     assert lock.acquire()

@@ -11,11 +11,11 @@ import pytest
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
-from tests.support.actors import Actors, each_way, each_way_and_loop
+from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
-from tests.support.requests import elsewhere
-from tests.support.scripted import ScriptedNode
+from tests.support.requests import run_in_other_thread
+from tests.support.scripted_node import ScriptedNode
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def subscriber(valkey: LocalNode, subscribe: Callable[[HasAddress, str], Subscri
 # ---- re-entry ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_holder_can_reenter_through_another_lock_object(lock_server: LockServer) -> None:
     first, second = lock_server.lock(), lock_server.lock()
     first.acquire()
@@ -44,7 +44,7 @@ def test_holder_can_reenter_through_another_lock_object(lock_server: LockServer)
         second.release()
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_nested_with_blocks_release_lock_only_at_outermost_exit(
     lock_server: LockServer, subscriber: Subscriber
 ) -> None:
@@ -62,7 +62,7 @@ def test_nested_with_blocks_release_lock_only_at_outermost_exit(
     assert lock_server.locks() == []
 
 
-@each_way
+@each_api
 def test_exception_in_nested_with_block_releases_one_hold(lock_server: LockServer) -> None:
     lock = lock_server.lock()
     with lock:
@@ -75,7 +75,7 @@ def test_exception_in_nested_with_block_releases_one_hold(lock_server: LockServe
     assert lock_server.locks() == []
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(("first", "second"), [(10, 60), (60, 10)])
 def test_reentry_and_partial_release_reset_ttl_to_longest_active_timeout(
     lock_server: LockServer, first: float, second: float, clock: Callable[[float], None]
@@ -106,25 +106,25 @@ def test_reentry_and_partial_release_reset_ttl_to_longest_active_timeout(
     assert lock_server.locks() == []
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_other_threads_cannot_acquire_held_lock(lock_server: LockServer) -> None:
     lock = lock_server.lock()
     with lock:
         for other in (lock, lock_server.lock()):
-            assert elsewhere(lambda other=other: other.hold_count) == 0  # type: ignore[misc]
-            assert elsewhere(lambda other=other: other.held) is False  # type: ignore[misc]
-            assert elsewhere(lambda other=other: other.lease) is None  # type: ignore[misc]
-            assert elsewhere(lambda other=other: other.left()) == 0.0  # type: ignore[misc]
-            assert elsewhere(other.owned) is False
-            assert elsewhere(other.locked) is True
-            assert elsewhere(lambda other=other: other.acquire(blocking=False)) is False  # type: ignore[misc]
+            assert run_in_other_thread(lambda other=other: other.hold_count) == 0  # type: ignore[misc]
+            assert run_in_other_thread(lambda other=other: other.held) is False  # type: ignore[misc]
+            assert run_in_other_thread(lambda other=other: other.lease) is None  # type: ignore[misc]
+            assert run_in_other_thread(lambda other=other: other.left()) == 0.0  # type: ignore[misc]
+            assert run_in_other_thread(other.owned) is False
+            assert run_in_other_thread(other.locked) is True
+            assert run_in_other_thread(lambda other=other: other.acquire(blocking=False)) is False  # type: ignore[misc]
         assert lock_server.holders() == {owner_of(lock): b"1"}
 
     def whole_cycle() -> int:
         with lock, lock:
             return lock.hold_count
 
-    assert elsewhere(whole_cycle) == 2
+    assert run_in_other_thread(whole_cycle) == 2
     assert lock_server.locks() == []
 
 
@@ -146,7 +146,7 @@ def test_two_engines_exclude_each_other(valkey: LocalNode) -> None:
     )
     for holder, other in ((native, pure), (pure, native)):
         with holder:
-            assert elsewhere(partial(other.acquire, blocking=False)) is False
+            assert run_in_other_thread(partial(other.acquire, blocking=False)) is False
 
 
 def test_lock_of_dead_thread_stays_held_until_key_expires(lock_server: LockServer) -> None:
@@ -172,7 +172,7 @@ def test_lock_of_dead_thread_stays_held_until_key_expires(lock_server: LockServe
 # ---- release ----
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_release_or_extend_of_unheld_lock_raises_without_connecting(
     engine_kind: str, actors: Actors, operation: str
@@ -188,7 +188,7 @@ def test_release_or_extend_of_unheld_lock_raises_without_connecting(
         assert node.peers == []  # no connection was opened
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_release_or_extend_by_other_thread_raises_and_keeps_hold_count(
     lock_server: LockServer, monitor: Monitor, operation: str
@@ -198,7 +198,7 @@ def test_release_or_extend_by_other_thread_raises_and_keeps_hold_count(
             monitor.seen()
             for other in (lock, lock_server.lock()):
                 with pytest.raises(LockNotOwned) as caught:
-                    elsewhere(lambda other=other: OPERATIONS[operation](other))  # type: ignore[misc]
+                    run_in_other_thread(lambda other=other: OPERATIONS[operation](other))  # type: ignore[misc]
                 assert type(caught.value) is LockNotOwned
             assert [argv for argv in monitor.seen() if argv[0] != "DEL"] == []
             assert lock_server.counts() == [2]
@@ -235,7 +235,7 @@ def test_partial_release_restarts_lease(lock_server: LockServer, clock: Callable
 # ---- local state, and queries ----
 
 
-@each_way
+@each_api
 def test_extend_and_reacquire_keep_hold_count(lock_server: LockServer) -> None:
     lock, other = lock_server.lock(timeout=10), lock_server.lock(timeout=20)
     lock.acquire()
@@ -273,7 +273,7 @@ def test_clock_drift_of_extended_lease_still_applies_after_reentry(lock_server: 
     lock.release()
 
 
-@each_way
+@each_api
 def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
     lock, other_client_lock = any_server.lock(), any_server.other_client_lock()
     assert not lock.locked()
@@ -295,7 +295,7 @@ def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
         assert lock.owned()
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_lock_is_lost_when_validity_expires_even_if_key_exists(
     lock_server: LockServer, operation: str, clock: Callable[[float], None]
@@ -318,7 +318,7 @@ def test_lock_is_lost_when_validity_expires_even_if_key_exists(
     eventually(lambda: lock_server.locks() == [], 1, "what was left of it is taken back")
 
 
-@each_way
+@each_api
 def test_with_block_raises_lock_lost_and_deletes_key_after_local_expiry(
     lock_server: LockServer, clock: Callable[[float], None]
 ) -> None:

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tests.lock.reentrant.helpers import LockServer, owner_of
-from tests.support.actors import Actors, each_way
+from tests.support.actors import Actors, each_api
 from tests.support.monitor import Monitor
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 
-@each_way
+@each_api
 def test_custom_token_is_stored_as_owner_and_allows_reentry(any_server: LockServer) -> None:
     lock = any_server.lock()
     for token in ("mine", b"mine", "ключ 🔑", b"\x00\r\n\xff"):
@@ -29,7 +29,7 @@ def test_custom_token_is_stored_as_owner_and_allows_reentry(any_server: LockServ
         assert any_server.locks() == []
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("token", ["another", b"another"])
 def test_nested_acquire_with_different_token_raises_value_error(
     lock_server: LockServer, monitor: Monitor, token: str | bytes
@@ -54,7 +54,7 @@ def test_acquire_fails_if_its_token_already_owns_the_key(lock_server: LockServer
     lock_server.assert_ttl(50, 60)
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize(
     ("arguments", "error", "message"),
     [

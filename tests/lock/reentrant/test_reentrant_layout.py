@@ -12,10 +12,10 @@ import redbolt
 from redbolt import LockTimeout, ReentrantLock
 from redbolt._engine.contract import MAX_KEY
 from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
-from tests.support.actors import each_way
+from tests.support.actors import each_api
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 
 OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[\w.-]+/\d+:[1-9][0-9]*")
 
@@ -214,7 +214,7 @@ DATA: dict[str, tuple[str, ...]] = {
 }
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("key_type", DATA)
 def test_unrelated_data_at_lock_key_blocks_acquire_and_is_not_modified(
     any_server: LockServer, key_type: str

@@ -9,11 +9,11 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
-from tests.support.actors import each_way, each_way_and_loop
+from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, HasAddress, eventually
-from tests.support.requests import elsewhere
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import Holder, Stay, Waiters
+from tests.support.requests import run_in_other_thread
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import HeldSection, Holder, Waiters
 
 # ---- a lost lock ----
 
@@ -31,7 +31,7 @@ def _force(lock_server: LockServer) -> None:
 
 
 def _force_in_a_thread(lock_server: LockServer) -> None:
-    assert elsewhere(lock_server.lock().force_unlock) is True
+    assert run_in_other_thread(lock_server.lock().force_unlock) is True
 
 
 def _expire(lock_server: LockServer) -> None:
@@ -105,7 +105,7 @@ def test_release_or_extend_of_lost_lock_raises_lock_lost(
     assert is_untouched(any_server, loss)
 
 
-@each_way
+@each_api
 def test_acquire_after_loss_starts_new_lease_instead_of_reentering(any_server: LockServer, loss: str) -> None:
     lock, other = any_server.lock(timeout=10), any_server.lock(timeout=60)
     lock.acquire()
@@ -141,7 +141,7 @@ def test_on_lost_is_called_once_per_holding_lock_object(
 
     first = lock_server.lock(timeout=0.5 * SLACK) if outer == "silent" else lock("1")
     second, third = lock("2"), lock("3")
-    with check_of_time(LockLost):
+    with timing_check(LockLost):
         first.acquire()
         if outer == "handed over":
             second.acquire()
@@ -153,18 +153,18 @@ def test_on_lost_is_called_once_per_holding_lock_object(
             pass
         for inner in (second, second, first):
             inner.acquire()
-    with check_of_time():
+    with timing_check():
         assert not losses
 
     lock_server.ask("DEL", "name")
     expected = {"silent": ["2"], "has on_lost": ["1", "2"], "handed over": ["2", "4"]}[outer]
     eventually(lambda: sorted(losses) == expected)
-    with check_of_time():
+    with timing_check():
         assert first.lost.wait(SLACK)
     assert sorted(losses) == expected
 
 
-@each_way
+@each_api
 def test_nested_with_blocks_raise_lock_lost_if_key_is_deleted(lock_server: LockServer) -> None:
     lock = lock_server.lock()
     with pytest.raises(LockLost):
@@ -227,7 +227,7 @@ def test_expired_holder_cannot_acquire_until_key_is_gone(
 # ---- force_unlock ----
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_force_unlock_deletes_key_and_publishes_unlock_message(
     any_server: LockServer, subscribe: Callable[[HasAddress, str], Subscriber]
 ) -> None:
@@ -249,19 +249,23 @@ def test_force_unlock_deletes_key_and_publishes_unlock_message(
     assert subscriber.new_messages() == [b"0"]
 
 
-@each_way_and_loop
+@each_api_and_loop
 def test_force_unlock_wakes_waiter_in_same_process(lock_server: LockServer) -> None:
-    holder, waiters, section = Holder(lock_server.lock()), Waiters(lambda: lock_server.lock(sleep=60)), Stay()
+    holder, waiters, section = (
+        Holder(lock_server.lock()),
+        Waiters(lambda: lock_server.lock(sleep=60)),
+        HeldSection(),
+    )
     waiters.join(0, inside=section)
     assert lock_server.lock().force_unlock() is True
     section.inside()
     with pytest.raises(LockLost):
-        holder.let_go().result()
+        holder.start_release().result()
     section.leave()
     assert waiters.end() == [True]
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("gone", [False, True])
 def test_force_unlock_by_holder_clears_its_lease_and_hold_count(lock_server: LockServer, gone: bool) -> None:
     lock = lock_server.lock()

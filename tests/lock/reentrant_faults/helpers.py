@@ -7,7 +7,7 @@ from typing import Any
 
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.faults import T
+from tests.support.faults import FAULT_TIMEOUT
 
 SCHEDULING_DELAY = 0.5 * SLACK
 """The allowance for late thread scheduling. The bugs that these tests detect would add whole seconds."""
@@ -16,7 +16,11 @@ LATCHES = "redisson_unlock_latch:*"
 
 def make_lock(url: str, engine_kind: str, timeout: float = 10, **options: Any) -> ReentrantLock:
     """Make a lock on this URL, with a short node timeout and a short backoff."""
-    merged_options: dict[str, Any] = {"node_timeout": T, "sleep": 0.01, "engine": engine_kind} | options
+    merged_options: dict[str, Any] = {
+        "node_timeout": FAULT_TIMEOUT,
+        "sleep": 0.01,
+        "engine": engine_kind,
+    } | options
     return ReentrantLock(url, "name", timeout, **merged_options)
 
 

@@ -23,12 +23,12 @@ from redbolt._lock.sync import SyncLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import LockServer, owner_of
 from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
-from tests.support.clients import BRIEF, SLACK, eventually, raw
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.programs import main
-from tests.support.programs.forks import fork, result
+from tests.support.programs.forks import child_result, fork
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 # ---- interrupts at each bytecode position ----
 
@@ -321,7 +321,7 @@ def fork_while_holding(url: str, engine_kind: str) -> dict[str, Any]:
         return [cycle("given"), cycle(), cycle()]
 
     before_fork = cycle()  # the deletion of its unlock latch is still pending
-    childs = result(fork(child))
+    childs = child_result(fork(child))
     assert lock.held
     assert lock.hold_count == 2
     assert lock.owned()
@@ -361,7 +361,7 @@ def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
 ) -> None:
     """The unlock latch's DEL is sent together with the acquire, so two replies are pending."""
     with FaultProxy(valkey) as proxy:
-        lock = ReentrantLock(proxy.url, "name", 30, engine=engine_kind, node_timeout=BRIEF)
+        lock = ReentrantLock(proxy.url, "name", 30, engine=engine_kind, node_timeout=SHORT_NODE_TIMEOUT)
         for _ in range(3):
             lock.acquire()
             lock.release()
@@ -371,11 +371,11 @@ def test_an_acquire_that_follows_a_release_at_once_is_undone_if_a_reply_is_lost(
             lock.acquire(blocking=False)
         except NodesUnavailable:
             refused = True
-        with check_of_time():  # after a stall, the DEL has been sent separately
+        with timing_check():  # after a stall, the DEL has been sent separately
             assert refused or lost == "EVALSHA"
         assert refused
 
-        proxy.heal()
+        proxy.clear_faults()
         eventually(lambda: raw(valkey, "DBSIZE") == 0, 5, "nothing is left")
         with lock:
             pass

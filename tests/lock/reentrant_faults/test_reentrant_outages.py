@@ -22,13 +22,13 @@ from tests.lock.reentrant_faults.helpers import (
     retry_until_available,
     warm_up,
 )
-from tests.support.clients import BRIEF, SLACK, eventually
-from tests.support.faults import FAULTS, Bad, BadLink, T, paused, within
+from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually
+from tests.support.faults import FAULT_TIMEOUT, FAULTS, FaultyNode, NetworkFault, finishes_within, paused
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 CHANNEL = "redisson_lock__channel:{name}"
 
@@ -71,13 +71,13 @@ DATA_PRESERVING_FAULTS = ("paused", "partitioned", "refused", "lost", "cut")
 
 
 @contextmanager
-def faulty_server(lock_server: LockServer, fault: str) -> Iterator[Bad]:
+def faulty_server(lock_server: LockServer, fault: str) -> Iterator[FaultyNode]:
     """Yield the server, or the link to it, with a fault that the test can inject later."""
     faulty = FAULTS[fault](lock_server.node)
     try:
         yield faulty
     finally:
-        faulty.heal()
+        faulty.clear_faults()
         redbolt.close()
         faulty.close()
 
@@ -89,16 +89,16 @@ def test_a_failed_acquire_leaves_no_key(lock_server: LockServer, fault: str) -> 
         lock = make_lock(faulty.url, lock_server.engine_kind)
         lock.acquire()
         lock.release()
-        faulty.strike()
-        with within(T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable) as caught:
+        faulty.start_fault()
+        with finishes_within(FAULT_TIMEOUT + SCHEDULING_DELAY), pytest.raises(NodesUnavailable) as caught:
             lock.acquire(blocking=False)
         assert list(caught.value.causes) == [redbolt.Node.from_url(faulty.url).address]
         assert (lock.held, lock.lease, lock.hold_count) == (False, None, 0)
-        faulty.heal()
+        faulty.clear_faults()
         if faulty.server is None:
             return
         eventually(lambda: lock_server.locks() == [], 2, "nothing is left")
-        with check_of_time():
+        with timing_check():
             assert retry_until_available(lambda: lock.acquire(blocking=False)) is True
         assert lock_server.counts() == [1]
         lock.release()
@@ -110,14 +110,14 @@ def test_an_acquire_on_a_paused_server_is_undone_when_the_server_resumes(
     any_server: LockServer, any_server_subscriber: Subscriber
 ) -> None:
     """The undo publishes a message, so that clients which saw the lock as taken try again."""
-    lock = make_lock(any_server.node.url, any_server.engine_kind, node_timeout=BRIEF)
+    lock = make_lock(any_server.node.url, any_server.engine_kind, node_timeout=SHORT_NODE_TIMEOUT)
     warm_up(lock)
     expect_messages(any_server_subscriber, b"0")
     for _ in range(3):
         with paused(any_server.node), pytest.raises(NodesUnavailable):
             lock.acquire(blocking=False)
         expect_messages(any_server_subscriber, b"0")
-        with check_of_time():
+        with timing_check():
             assert any_server.locks() == []
         retry_until_available(lock.locked)
 
@@ -128,9 +128,9 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
     lock_server: LockServer, fault: str, background: ThreadPoolExecutor
 ) -> None:
     with faulty_server(lock_server, fault) as faulty:
-        lock = make_lock(faulty.url, lock_server.engine_kind, node_timeout=BRIEF)
+        lock = make_lock(faulty.url, lock_server.engine_kind, node_timeout=SHORT_NODE_TIMEOUT)
         warm_up(lock)
-        faulty.strike()
+        faulty.start_fault()
 
         def cycle() -> int:
             with lock, lock:
@@ -138,9 +138,9 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
 
         waiting = background.submit(cycle)
         if fault in ("lost", "cut"):
-            assert isinstance(faulty, BadLink)
+            assert isinstance(faulty, NetworkFault)
             eventually(lambda: faulty.proxy.replies_lost, what="the first try has failed")
-        faulty.heal()
+        faulty.clear_faults()
         assert waiting.result(10 * SLACK) == 2
         eventually(lambda: lock_server.locks() == [], 2, "nothing is left")
 
@@ -160,8 +160,8 @@ def test_unanswered_reentry_keeps_the_hold_count(lock_server: LockServer, fault:
         lock.acquire()
         lock.acquire()
         owner = owner_of(lock)
-        faulty.strike()
-        with within(T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable):
+        faulty.start_fault()
+        with finishes_within(FAULT_TIMEOUT + SCHEDULING_DELAY), pytest.raises(NodesUnavailable):
             if use_with:
                 with shorter:
                     pytest.fail("this block must not run")
@@ -170,9 +170,9 @@ def test_unanswered_reentry_keeps_the_hold_count(lock_server: LockServer, fault:
         assert lock.hold_count == shorter.hold_count == 2
         assert lock.held
         assert lock.left() <= 20  # the longest lease of the open holds
-        with check_of_time():
+        with timing_check():
             assert lock.left() > 18
-        faulty.heal()
+        faulty.clear_faults()
         if fault in DATA_PRESERVING_FAULTS:
             assert retry_until_available(lock.reacquire)
             assert lock_server.holders() == {owner: b"2"}
@@ -190,15 +190,15 @@ def test_unanswered_reentry_keeps_the_hold_count(lock_server: LockServer, fault:
 @pytest.mark.parametrize("fault", DATA_PRESERVING_FAULTS)
 def test_reentry_is_retried_until_the_server_recovers(lock_server: LockServer, fault: str) -> None:
     with faulty_server(lock_server, fault) as faulty, ThreadPoolExecutor(1) as pool:
-        lock = make_lock(faulty.url, lock_server.engine_kind, 20, node_timeout=BRIEF)
+        lock = make_lock(faulty.url, lock_server.engine_kind, 20, node_timeout=SHORT_NODE_TIMEOUT)
         warm_up(lock)
         lock.acquire()
         owner = owner_of(lock)
-        faulty.strike()
+        faulty.start_fault()
 
         def recover_later() -> None:
-            time.sleep(2 * BRIEF)
-            faulty.heal()
+            time.sleep(2 * SHORT_NODE_TIMEOUT)
+            faulty.clear_faults()
 
         recovery = pool.submit(recover_later)
         assert lock.acquire(blocking_timeout=10 * SLACK) is True
@@ -220,7 +220,10 @@ def test_reentry_gives_up_at_the_blocking_timeout_or_retry_limit(lock_server: Lo
     other = make_lock(
         lock_server.node.url, lock_server.engine_kind, 20, retry=retry if bound == "tries" else None
     )
-    with within(0.2 + T + SCHEDULING_DELAY), pytest.raises(NodesUnavailable, match="cannot acquire"):
+    with (
+        finishes_within(0.2 + FAULT_TIMEOUT + SCHEDULING_DELAY),
+        pytest.raises(NodesUnavailable, match="cannot acquire"),
+    ):
         other.acquire(blocking_timeout=0.2 if bound == "time" else None)
     assert lock.hold_count == 1
     assert lock.held
@@ -235,7 +238,7 @@ def test_failed_reentry_drops_a_lease_that_expires_during_the_retries(
     lock.acquire()
     lock_server.node.kill()
     clock(5 - 0.3)
-    with within(0.6 + T + 0.2 * SLACK), pytest.raises(NodesUnavailable):
+    with finishes_within(0.6 + FAULT_TIMEOUT + 0.2 * SLACK), pytest.raises(NodesUnavailable):
         lock.acquire(blocking_timeout=0.6)
     assert (lock.held, lock.hold_count, lock.lease) == (False, 0, None)
 
@@ -252,15 +255,15 @@ def test_partial_release_succeeds_without_a_reply(lock_server: LockServer, fault
         lock.acquire()
         lock.acquire()
         owner = owner_of(lock)
-        faulty.strike()
-        with within(T + SCHEDULING_DELAY):
+        faulty.start_fault()
+        with finishes_within(FAULT_TIMEOUT + SCHEDULING_DELAY):
             shorter.release()
         assert lock.hold_count == 2
         assert lock.held
         assert lock.left() <= 20  # the longest lease of the open holds
-        with check_of_time():
+        with timing_check():
             assert lock.left() > 18
-        faulty.heal()
+        faulty.clear_faults()
         if fault in DATA_PRESERVING_FAULTS:
             assert retry_until_available(lock.reacquire)
             assert lock_server.holders() == {owner: b"2"}  # the next command has corrected the count
@@ -275,7 +278,7 @@ def test_partial_release_succeeds_without_a_reply(lock_server: LockServer, fault
 
 @pytest.mark.timing
 def test_only_the_outermost_block_raises_if_the_server_is_down(lock_server: LockServer) -> None:
-    lock = make_lock(lock_server.node.url, lock_server.engine_kind, 20, node_timeout=BRIEF)
+    lock = make_lock(lock_server.node.url, lock_server.engine_kind, 20, node_timeout=SHORT_NODE_TIMEOUT)
     with pytest.raises(ReleaseUnconfirmed):
         with lock:
             with lock:
@@ -291,14 +294,14 @@ def test_unconfirmed_final_release_can_be_retried(
     with faulty_server(lock_server, fault) as faulty:
         lock = make_lock(faulty.url, lock_server.engine_kind, 20)
         lock.acquire()
-        faulty.strike()
+        faulty.start_fault()
         for _ in range(2 if fault in ("paused", "killed", "partitioned", "refused") else 1):
-            with within(T + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
+            with finishes_within(FAULT_TIMEOUT + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
                 lock.release()
             assert not lock.held
             assert lock.hold_count == 0
             assert lock.lease is not None
-        faulty.heal()
+        faulty.clear_faults()
         if faulty.server is None:
             return
         retry_until_available(lock.release)
@@ -333,10 +336,10 @@ def test_retried_release_is_confirmed_by_its_unlock_latch(
     owner = lease.token.decode()
     monitor.seen()
     proxy.drop_reply("EVALSHA", then)
-    with within(T + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
+    with finishes_within(FAULT_TIMEOUT + SCHEDULING_DELAY), pytest.raises(ReleaseUnconfirmed):
         lock.release()
     assert not lock.held
-    with check_of_time():
+    with timing_check():
         assert proxy.replies_lost == 1
         assert lock_server.locks() == []
     (latch,) = lock_server.ask("KEYS", LATCHES)
@@ -357,7 +360,7 @@ def test_retried_release_is_confirmed_by_its_unlock_latch(
     assert seen.count((".SET", latch.decode(), "1", "PX", "20000")) == 1
     assert (".EXISTS", latch.decode()) in seen
     assert seen[-1] != ("DEL", "name")
-    with check_of_time():
+    with timing_check():
         assert [arguments for arguments in seen if arguments[0] == "DEL"] == [("DEL", latch.decode())]
 
 
@@ -366,7 +369,7 @@ def test_retried_release_is_confirmed_by_its_unlock_latch(
 def test_retried_release_without_unlock_latch_succeeds_only_while_the_lease_is_valid(
     lock_server: LockServer, proxy: FaultProxy, clock: Callable[[float], None], late: bool
 ) -> None:
-    lock = make_lock(proxy.url, lock_server.engine_kind, node_timeout=BRIEF)
+    lock = make_lock(proxy.url, lock_server.engine_kind, node_timeout=SHORT_NODE_TIMEOUT)
     warm_up(lock)
     lock.acquire()
     proxy.drop_reply("EVALSHA", "reset")

@@ -10,12 +10,12 @@ import redbolt
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
 from tests.lock.reentrant.helpers import LockServer, owner_of
 from tests.lock.reentrant_faults.helpers import SCHEDULING_DELAY, make_lock, warm_up
-from tests.support.clients import PATIENT
-from tests.support.faults import within
+from tests.support.clients import LONG_NODE_TIMEOUT
+from tests.support.faults import finishes_within
 from tests.support.monitor import Monitor
 from tests.support.resp import error
-from tests.support.scripted import ScriptedNode
-from tests.support.time_checks import check_of_time
+from tests.support.scripted_node import ScriptedNode
+from tests.support.timing_checks import timing_check
 
 # ---- scripts that are not known, or not permitted ----
 
@@ -89,7 +89,7 @@ def assert_immediate_setup_error(
     lock: ReentrantLock, operation: Callable[[ReentrantLock], object], message: str
 ) -> None:
     """Check that the call raises SetupError at once, and does not wait."""
-    with within(SCHEDULING_DELAY), pytest.raises(SetupError, match=message):
+    with finishes_within(SCHEDULING_DELAY), pytest.raises(SetupError, match=message):
         operation(lock)
 
 
@@ -132,7 +132,7 @@ def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
     assert_immediate_setup_error(lock, ReentrantLock.acquire, "NOPERM")
     assert lock.hold_count == 1
     assert any_server.holders() == {owner: b"1"}
-    with check_of_time(), pytest.raises(ReleaseUnconfirmed, match="NOPERM"):
+    with timing_check(), pytest.raises(ReleaseUnconfirmed, match="NOPERM"):
         lock.release()
     restricted_user("+@scripting")
     lock.release()
@@ -148,7 +148,7 @@ def test_a_held_lock_can_be_released_after_a_revoked_permission_is_restored(
 def test_each_call_reports_a_temporary_server_error(engine_kind: str, server_error: str) -> None:
     next_reply = [error(server_error)]
     with ScriptedNode(answer=lambda argv: next_reply[0]) as node:
-        lock = make_lock(node.url, engine_kind, node_timeout=PATIENT)
+        lock = make_lock(node.url, engine_kind, node_timeout=LONG_NODE_TIMEOUT)
         with pytest.raises(NodesUnavailable, match=server_error.partition(" ")[0]):
             lock.acquire(blocking=False)
         next_reply[0] = b":1\r\n"

@@ -200,5 +200,5 @@ class Outages(Trouble):
             if not _holds_within(1.0, lambda count=count: proxy.replies_lost >= before + count):
                 break
             time.sleep(seconds / 8)
-        proxy.heal()
+        proxy.clear_faults()
         self.seen[f"{what} answered by the proxy"] += proxy.replies_lost - before

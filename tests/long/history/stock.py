@@ -75,7 +75,7 @@ class _Outages(Outages):
     def _faults(self) -> dict[str, Callable[[int, float], object]]:
         return Trouble._faults(self) | {
             "cut for long": lambda at, _: self._cut(at, LONG_FAULT),
-            "silent for long": lambda at, _: self._through(at, LONG_FAULT, lambda one: one.swallow("down")),
+            "silent for long": lambda at, _: self._through(at, LONG_FAULT, lambda one: one.blackhole("down")),
             "errors for changes": partial(self._answer_with_errors, "changes", b"DONE"),
             "errors for any command": partial(self._answer_with_errors, "other commands", b""),
         }

@@ -122,8 +122,8 @@ class Trouble(threading.Thread):
                 fault(proxy)
         time.sleep(seconds)
         near, far = self._proxies[at]
-        near.heal()
-        far.heal()
+        near.clear_faults()
+        far.clear_faults()
         far.delay(down=FAR)
 
     def _cut(self, at: int, seconds: float) -> None:
@@ -134,7 +134,7 @@ class Trouble(threading.Thread):
         self._through(at, seconds, lambda proxy: proxy.delay(up, down))
 
     def _silence(self, at: int, seconds: float) -> None:
-        self._through(at, seconds, FaultProxy.swallow)
+        self._through(at, seconds, FaultProxy.blackhole)
 
     def _lose_reply(self, at: int, seconds: float) -> None:
         then: Literal["silence", "reset"] = self._rng.choice(("silence", "reset"))
@@ -146,7 +146,7 @@ class Trouble(threading.Thread):
             for command in ("EVAL", "EVALSHA"):
                 self._proxies[at][0].drop_reply(command, then="reset")
             time.sleep(seconds / 5)
-        self._proxies[at][0].heal()
+        self._proxies[at][0].clear_faults()
 
     def _flush(self, at: int, seconds: float) -> None:
         raw(self._nodes[at], "SCRIPT", "FLUSH")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from redbolt.local import LocalNode
 from tests.support.clients import eventually
-from tests.support.twemproxy import HOST, listens
+from tests.support.twemproxy import HOST, is_listening
 
 __all__ = ["PROGRAM", "reordering_proxy"]
 
@@ -41,7 +41,7 @@ def reordering_proxy(node: LocalNode) -> Iterator[tuple[str, int]]:
         argv = [PROGRAM, "-c", str(config), "-a", HOST, "-s", str(stats_port)]
         with subprocess.Popen(argv, stderr=subprocess.DEVNULL) as proxy:
             try:
-                eventually(lambda: listens(port), 60, "twemproxy listens")
+                eventually(lambda: is_listening(port), 60, "twemproxy listens")
                 yield HOST, port
             finally:
                 proxy.kill()

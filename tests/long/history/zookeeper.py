@@ -15,7 +15,7 @@ from kazoo.client import KazooClient
 
 from redbolt import LockError, zookeeper
 from tests.support.clients import SLACK, eventually
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 from tests.support.zookeeper import ZooKeepers
 
 SESSION, WAIT = 2.0, 0.5
@@ -54,8 +54,8 @@ class Client:
 
 
 def cut_off_follower(servers, undo):
-    servers.cut_off(servers.modes().index("follower"))
-    undo(servers.heal)
+    servers.isolate(servers.modes().index("follower"))
+    undo(servers.clear_faults)
 
 
 def frozen_server(servers, undo):
@@ -109,7 +109,7 @@ def wait_for_recovery(servers, clients):
 
     try:
         eventually(lambda: not stuck(), 60, "each client holds its lock")
-    except Late:
+    except TimingFailure:
         report(servers, stuck())
         raise
 
@@ -117,7 +117,7 @@ def wait_for_recovery(servers, clients):
 def main():
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
     over = threading.Event()
-    with ZooKeepers(3, cuttable=True) as servers, ThreadPoolExecutor(9) as pool:
+    with ZooKeepers(3, partitionable=True) as servers, ThreadPoolExecutor(9) as pool:
         holders = [Client(at, servers.url_of(at), f"near:{at}", True) for at in range(3)]
         holders += [Client(at, servers.url, "hot", False) for at in range(3)]
         rivals = [Client(at, servers.url_of(*{0, 1, 2} - {at}), f"near:{at}", False) for at in range(3)]

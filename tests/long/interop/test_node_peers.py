@@ -19,10 +19,10 @@ from tests.long.interop import conftest
 from tests.long.interop.nodejs import NodeRedisson, NodeRedlock
 from tests.support import npm
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.deployments import command_calls
 from tests.support.npm import Peer, installed
-from tests.support.peers import PeerDied, PeerError, locked
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import calls
+from tests.support.peers import PeerDied, PeerError, file_lock
+from tests.support.timing_checks import timing_check
 
 pytestmark = pytest.mark.usefixtures("_npm")
 
@@ -113,7 +113,7 @@ def test_a_peer_that_hangs_is_waited_for_within_bounds_and_can_be_ended(
             peer.call("hang", timeout=0.1)
         took = time.monotonic() - started
         assert took >= 0.1 * SLACK
-        with check_of_time():
+        with timing_check():
             assert took < 0.1 * SLACK + E
     finally:
         peer.close()
@@ -171,7 +171,7 @@ def test_a_failed_npm_install_reports_the_error_and_is_retried(
 
 def test_a_second_install_does_not_wait_for_ever(tmp_path: Path, fake_npm: Callable[[str], Path]) -> None:
     fake_npm("")
-    with locked(tmp_path / "lock", time.monotonic() + 1):
+    with file_lock(tmp_path / "lock", time.monotonic() + 1):
         with pytest.raises(TimeoutError, match="another process is still installing"):
             installed(tmp_path, limit=0.2)
 
@@ -230,8 +230,8 @@ def test_redlocks_waiter_keeps_the_minority_that_it_got_until_it_stands_in_its_o
 
     def free(server, after) -> None:
         """Let a slow server first refuse the attempt that the other one has granted."""
-        attempts = calls(after, "EVALSHA")
-        eventually(lambda: calls(server, "EVALSHA") > attempts + 1)
+        attempts = command_calls(after, "EVALSHA")
+        eventually(lambda: command_calls(server, "EVALSHA") > attempts + 1)
         raw(server, "DEL", "name")
 
     theirs = node_redlock(*three, retryCount=int(200 * SLACK), retryDelay=10, retryJitter=0)
@@ -301,7 +301,7 @@ def test_a_redisson_unlock_notifies_the_waiters(
         mine.unlock()
         late = waiting.ended_at() - unlocked_at
         assert late >= 0
-        with check_of_time():
+        with timing_check():
             assert late < E  # the lease had 30 s left
         heard = eventually(lambda: listener.get_message(ignore_subscribe_messages=True))
     assert heard["data"] == b"0"
@@ -343,7 +343,7 @@ def test_redissons_watchdog_renews_until_the_unlock(
 
     eventually(renewed_twice, 3, "the lease was renewed twice")
     assert max(seen) <= 600
-    with check_of_time(PeerError):
+    with timing_check(PeerError):
         mine.unlock()
     assert raw(node, "EXISTS", "name") == 0
     mine.lock(lease_ms=300)  # a lock with an explicit lease is not renewed

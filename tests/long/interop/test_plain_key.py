@@ -21,7 +21,7 @@ from redlock import Redlock
 from redbolt import Lock, LockLost, RedLock
 from redbolt.local import LocalNode, LocalNodes
 from tests.long.interop.nodejs import NodeRedlock, RedlockLock
-from tests.support.clients import PATIENT, SLACK, eventually, raw
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 
 PAUSE = 0.01  # seconds between two attempts of a waiter
 NAMES = ["name", "Schlüssel ключ 鍵 🔒", "two words {tag}:\r\n\x00"]
@@ -55,7 +55,13 @@ class Ours:
     def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
         clients: Any = self._urls if len(self._urls) > 1 else self._urls[0]
         lock = (RedLock if len(self._urls) > 1 else Lock)(
-            clients, name, ttl_ms / 1000, PAUSE, thread_local=False, node_timeout=PATIENT, engine=self._kind
+            clients,
+            name,
+            ttl_ms / 1000,
+            PAUSE,
+            thread_local=False,
+            node_timeout=LONG_NODE_TIMEOUT,
+            engine=self._kind,
         )
         if not lock.acquire(blocking=wait > 0, blocking_timeout=wait or None):
             return None

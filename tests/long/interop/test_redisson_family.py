@@ -14,7 +14,7 @@ from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually
 from tests.support.peers import Call
 from tests.support.redisson import JavaPeer, JavaRedisson
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 WAKE = 0.05 * SLACK
 """Seconds from the end of a release on one side to the end of the acquire on the other one."""
@@ -106,7 +106,7 @@ def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, j
 
     theirs_late = fastest(they_wake)
     ours_late = fastest(we_wake)
-    with check_of_time():
+    with timing_check():
         assert theirs_late < WAKE
         assert ours_late < WAKE
 
@@ -177,7 +177,7 @@ def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: J
 
     theirs_late = fastest(they_wake)
     ours_late = fastest(we_wake)
-    with check_of_time():
+    with timing_check():
         assert theirs_late < WAKE
         assert ours_late < WAKE
 
@@ -196,10 +196,10 @@ def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(
         theirs.lock()
         got = lock.acquire(blocking_timeout=1.5)
         assert not (got and theirs.is_held())
-        with check_of_time():
+        with timing_check():
             assert not got  # it is renewed
         peer.kill()
-        with check_of_time():
+        with timing_check():
             assert lock.acquire(blocking_timeout=5 * SLACK)
         lock.release()
 

@@ -16,7 +16,7 @@ from tests.long.interop.nodejs import NodeRedisson, RedissonLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.peers import Call, PeerError
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 NAMES = ["name", "{tag}name", "замо́к 🔒"]
 
@@ -250,10 +250,10 @@ def test_a_lock_stays_held_while_redisson_renews_it(
         holders = spot.holders()
         assert not (got and theirs.is_held())
         assert len(holders) <= 1
-        with check_of_time():
+        with timing_check():
             assert got is False
             assert holders == {theirs.owner: b"1"}
-    with check_of_time(PeerError):
+    with timing_check(PeerError):
         theirs.unlock()
     assert ours.acquire(blocking=False) is True
     ours.release()

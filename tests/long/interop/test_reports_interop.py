@@ -24,9 +24,9 @@ from redbolt.local import LocalNode, LocalNodes, find_server
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.ports import free_port
 from tests.support.resp import PONG, error
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 E = 0.15 * SLACK
 
@@ -203,14 +203,14 @@ def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, pla
     assert lock.acquire(blocking_timeout=None if place == "constructor" else 0.3) is False
     took = time.monotonic() - started
     assert took >= 0.3
-    with check_of_time():
+    with timing_check():
         assert took < 0.3 + E
     if place == "constructor":
         with pytest.raises(LockTimeout):
             lock.__enter__()
         took = time.monotonic() - started
         assert took >= 0.6
-        with check_of_time():
+        with timing_check():
             assert took < 0.6 + 2 * E
 
 
@@ -221,7 +221,7 @@ def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) ->
     started = time.monotonic()
     assert Lock(node.url, "name", 10, engine=engine_kind).acquire(blocking=False) is False
     assert Lock(node.url, "name", 10, blocking=False, engine=engine_kind).acquire() is False
-    with check_of_time():
+    with timing_check():
         assert time.monotonic() - started < E
     lock = Lock(node.url, "name", 10, blocking=False, engine=engine_kind)
     assert lock.acquire(blocking=True, blocking_timeout=0.2) is False
@@ -247,7 +247,7 @@ def test_the_pause_between_two_tries_was_ignored(
         tries[made, given] = sets(node)
     assert tries[0.15, None] <= 4
     assert tries[0.01, 0.15] <= 4
-    with check_of_time():
+    with timing_check():
         assert tries[0.01, None] >= 6
         assert tries[0.15, 0.01] >= 6
 
@@ -258,7 +258,7 @@ def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> 
     def assert_ttl(expected_ms: int) -> None:
         ttl_ms = raw(node, "PTTL", "name")
         assert ttl_ms <= expected_ms
-        with check_of_time():
+        with timing_check():
             assert ttl_ms > expected_ms - 1000 * E
 
     lock = Lock(node.url, "name", 3, engine=engine_kind)

@@ -9,7 +9,7 @@ import pytest
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.programs import finish, program
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 @pytest.mark.slow
@@ -24,7 +24,7 @@ def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
         found = json.loads(finish(process))
     assert found["intact"]
     assert found["read"] == ["mine"]
-    with check_of_time():
+    with timing_check():
         assert found["held"]
         assert found["used"] < 0.5 * SLACK, "the watchdog keeps a core busy"
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -11,24 +11,24 @@ from collections.abc import Callable
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.clients import SLACK, eventually, no_key_stays, raw
-from tests.support.programs import expect, program, tell
+from tests.support.clients import SLACK, assert_servers_empty, eventually, raw
+from tests.support.programs import expect, program, send_line
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def end(
     urls: list[str], engine_kind: str, how: str, meanwhile: Callable[[], None] = lambda: None
 ) -> tuple[int, str]:
     """Run a program that acquires a lock and ends. Returns its exit code and its standard error."""
-    with program("ends", "end", urls=urls, engine_kind=engine_kind, how=how) as process:
+    with program("exit_while_holding", "end", urls=urls, engine_kind=engine_kind, how=how) as process:
         expect(process, "held")
         meanwhile()
         started = time.monotonic()
-        tell(process)
+        send_line(process)
         output, errors = process.communicate(timeout=10 * SLACK)
         assert output == ""
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < 3 * SLACK
         return process.returncode, errors
 
@@ -76,7 +76,7 @@ def test_a_program_can_exit_while_nodes_are_unresponsive(
 def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
     assert end(urls, engine_kind, how) == (0, "")
-    no_key_stays(urls)
+    assert_servers_empty(urls)
 
 
 @pytest.mark.gate
@@ -87,7 +87,7 @@ def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
     """The library sends such a delete to undo an interrupted or cancelled call."""
     urls = [node.url for node in valkeys]
     assert end(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
-    no_key_stays(urls)
+    assert_servers_empty(urls)
 
 
 # ---- with renewed locks ----
@@ -132,7 +132,7 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             urls = [proxy.url for proxy in proxies]
         process = stack.enter_context(
             program(
-                "exits",
+                "exit_while_renewing",
                 "end",
                 urls=urls,
                 engine_kind=engine_kind,
@@ -146,14 +146,14 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             for node in valkeys:
                 {"none": lambda: None, "killed": node.kill, "paused": node.pause}[fault]()
         for proxy in proxies:
-            proxy.swallow()
-        tell(process)
+            proxy.blackhole()
+        send_line(process)
         expect(process, "ending")
         started = time.monotonic()
         output, errors = process.communicate(timeout=10 * SLACK)
         took = time.monotonic() - started
         assert output == ""
-        with check_of_time():
+        with timing_check():
             assert "on_lost was called" not in errors  # a stall can outlast the rest of a lease
         assert process.returncode == CODES[how]
         errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)  # after two seconds of the outage
@@ -163,12 +163,12 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             assert errors.startswith("Traceback (most recent call last):\n")
         else:
             assert errors == ""
-        with check_of_time():
+        with timing_check():
             assert took < (0.2 + 0.5) * SLACK
         if fault in ("none", "half-open"):
             left = [raw(node, "PTTL", name.replace(" ", "-")) for node in valkeys for name in HOLDINGS]
             assert all(life != -1 and life <= 1500 * SLACK for life in left), left  # no longer renewed
-            with check_of_time():
+            with timing_check():
                 assert min(left) > 0, left
 
 
@@ -181,7 +181,7 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
     """Python's development mode reports unclosed resources, and errors during shutdown."""
     urls = [node.url for node in valkeys]
     with program(
-        "exits",
+        "exit_while_renewing",
         "end",
         ["-X", "dev", "-W", "error"],
         urls=urls,
@@ -191,11 +191,11 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
         busy=False,
     ) as process:
         expect(process, "held")
-        tell(process)
+        send_line(process)
         expect(process, "ending")
         started = time.monotonic()
         output, errors = process.communicate(timeout=10 * SLACK)
         assert (output, errors, process.returncode) == ("", "", 0)
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - started < (0.2 + 0.8) * SLACK  # development mode takes longer
     eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * 5, 2, "it ends with its lease")

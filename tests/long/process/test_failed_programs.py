@@ -1,4 +1,6 @@
-"""A failed program is `Late`, which earns a second attempt, only if all it did wrong was to be slow."""
+"""A failed program is `TimingFailure`, which earns a second attempt, only if all it did wrong was
+to be slow.
+"""
 
 import subprocess
 import sys
@@ -6,18 +8,18 @@ import sys
 import pytest
 
 from tests.support.programs import finish
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
 PRELUDE = """
 import os, queue, threading
-from tests.support.programs.forks import fork, result
-from tests.support.time_checks import check_of_time
+from tests.support.programs.forks import fork, child_result
+from tests.support.timing_checks import timing_check
 
 def unsafe():
     assert False, "two holders"
 
 def late():
-    with check_of_time():
+    with timing_check():
         assert False, "too slow"
 
 def in_thread(call):
@@ -27,16 +29,16 @@ def in_thread(call):
 """
 
 CASES = {
-    "a check of time": ("late()", Late),
-    "a time limit": ("queue.Queue().get(timeout=0)", Late),
-    "a late thread": ("in_thread(late)", Late),
-    "a late child": ("result(fork(late))", Late),
+    "a check of time": ("late()", TimingFailure),
+    "a time limit": ("queue.Queue().get(timeout=0)", TimingFailure),
+    "a late thread": ("in_thread(late)", TimingFailure),
+    "a late child": ("child_result(fork(late))", TimingFailure),
     "another check": ("unsafe()", AssertionError),
     "another error": ("1 / 0", AssertionError),
     "another check in a thread": ("in_thread(unsafe); late()", AssertionError),
-    "another check in a child": ("result(fork(unsafe))", AssertionError),
+    "another check in a child": ("child_result(fork(unsafe))", AssertionError),
     "another check before a late cleanup": ("try: unsafe()\nfinally: late()", AssertionError),
-    "a child that fails silently": ("result(fork(lambda: os._exit(1)))", AssertionError),
+    "a child that fails silently": ("child_result(fork(lambda: os._exit(1)))", AssertionError),
     "killed after a late thread": ("in_thread(late); os.kill(os.getpid(), 9)", AssertionError),
 }
 

@@ -8,8 +8,8 @@ from itertools import pairwise
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.faults import FAULTS, Field
-from tests.support.programs import expect, finish, program, tell
+from tests.support.faults import FAULTS, FaultyNodes
+from tests.support.programs import expect, finish, program, send_line
 
 MOST_ROUNDS = 16
 NOISE = {"objects": 5_000, "heap": 15_000}
@@ -25,16 +25,16 @@ def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valke
     """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
     measured, growing = [], NOISE
     with (
-        Field(valkeys, 5, 3, fault, engine_kind) as field,
+        FaultyNodes(valkeys, 5, 3, fault, engine_kind) as field,
         program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind) as process,
     ):
         assert process.stdout is not None
         while growing and len(measured) < MOST_ROUNDS:  # caches fill during the first rounds; a leak goes on
-            field.strike()
-            tell(process)
+            field.start_fault()
+            send_line(process)
             expect(process, "used")
-            field.heal()
-            tell(process)
+            field.clear_faults()
+            send_line(process)
             if not (line := process.stdout.readline()):
                 break
             measured.append(json.loads(line))

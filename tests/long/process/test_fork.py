@@ -13,8 +13,8 @@ import pytest
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.processes import no_asan
-from tests.support.programs import expect, finish, program, tell
-from tests.support.programs.places import lock_on
+from tests.support.programs import expect, finish, program, send_line
+from tests.support.programs.lock_factories import lock_on
 
 no_proc = pytest.mark.skipif(
     not os.path.isdir("/proc/self/fd"), reason="only Linux shows the descriptors of a process"
@@ -62,7 +62,7 @@ def test_a_forked_child_acquires_the_inherited_lock_after_its_parents_release(
 
 @pytest.mark.slow
 def test_a_grandchild(engine_kind: str, valkey: LocalNode) -> None:
-    with program("forks", "twice", urls=[valkey.url], engine_kind=engine_kind) as process:
+    with program("forks", "with_grandchild", urls=[valkey.url], engine_kind=engine_kind) as process:
         finish(process)
     gone([valkey.url])
 
@@ -81,7 +81,7 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_request(
         expect(process, "ready")
         for node in valkeys:
             node.pause()
-        tell(process)
+        send_line(process)
         expect(process, "forked")
         for node in valkeys:
             node.resume()
@@ -95,7 +95,7 @@ def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls:
         expect(process, "ready")
         for url in urls:
             raw(url, "SET", "name", "somebody else's", "PX", 60_000)
-        tell(process)
+        send_line(process)
         expect(process, "forked")
         for url in urls:
             raw(url, "PEXPIRE", "name", 150)
@@ -124,7 +124,7 @@ def test_a_renewed_lock_stays_the_parents(
 ) -> None:
     where = urls_for(lock_type, valkeys)
     with program(
-        "children",
+        "forks_with_renewal",
         "while_renewed",
         lock_type=lock_type,
         urls=where,
@@ -142,7 +142,9 @@ def test_a_renewed_lock_stays_the_parents(
 @no_asan
 def test_a_fork_at_any_moment_of_requests_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
-    with program("children", "at_any_moment", urls=where, engine_kind=engine_kind, times=100) as process:
+    with program(
+        "forks_with_renewal", "at_any_moment", urls=where, engine_kind=engine_kind, times=100
+    ) as process:
         finish(process, 60, may_lose=r"kept \d")  # their leases last only 90 ms
 
 
@@ -155,7 +157,12 @@ def test_a_child_forked_in_c_does_not_own_its_parents_lock(
 ) -> None:
     where = urls_for(lock_type, valkeys)
     with program(
-        "children", "behind_pythons_back", lock_type=lock_type, urls=where, engine_kind=engine_kind, times=25
+        "forks_with_renewal",
+        "forked_in_c",
+        lock_type=lock_type,
+        urls=where,
+        engine_kind=engine_kind,
+        times=25,
     ) as process:
         finish(process)
     gone(where)
@@ -163,7 +170,7 @@ def test_a_child_forked_in_c_does_not_own_its_parents_lock(
 
 def test_a_child_of_a_fork_in_c_that_never_had_a_lease(engine_kind: str, valkeys: LocalNodes) -> None:
     where = urls_for("RedLock", valkeys)
-    with program("children", "without_a_lease", urls=where, engine_kind=engine_kind) as process:
+    with program("forks_with_renewal", "without_a_lease", urls=where, engine_kind=engine_kind) as process:
         finish(process)
 
 

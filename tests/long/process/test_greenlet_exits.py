@@ -16,10 +16,10 @@ from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
 from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
-from tests.support.programs import expect, finish, program, tell
-from tests.support.programs.greenlets import before_all
+from tests.support.programs import expect, finish, program, send_line
+from tests.support.programs.greenlets import patch_first_flags
 from tests.support.proxy import FaultProxy
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = [
     pytest.mark.slow,
@@ -38,19 +38,19 @@ def leaving(library, request):
     def run(
         url: str, wake: Callable[[], object], hubs: int = 1, has_real_threads: bool = False, **options: Any
     ) -> Iterator[None]:
-        flags = before_all(library)
+        flags = patch_first_flags(library)
         if has_real_threads:
             flags = [flag.replace("patch_all()", "patch_all(thread=False)") for flag in flags]
         closes = request.param == "after close"
         with program(
-            "greenlet_exits", "leaves", flags, url=url, hubs=hubs, closes=closes, **options
+            "greenlet_exits", "exit_while_holding", flags, url=url, hubs=hubs, closes=closes, **options
         ) as child:
             expect(child, "holding")
             yield
-            tell(child)
+            send_line(child)
             expect(child, "finalizing")
             wake()
-            tell(child)
+            send_line(child)
             assert finish(child, may_lose=NAME) == "halted"
 
     return run
@@ -100,7 +100,9 @@ def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(leaving, sentine
 )
 def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(leaving, valkey, threads):
     with FaultProxy(valkey) as proxy:
-        with leaving(proxy.url, proxy.reset_connections, has_real_threads=threads == "real", dials=True):
+        with leaving(
+            proxy.url, proxy.reset_connections, has_real_threads=threads == "real", custom_connect=True
+        ):
             stall_new_connections(proxy)
 
 
@@ -131,7 +133,7 @@ def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(leaving, kind, 
 def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
     require(library)
     with program(
-        "greenlet_exits", "short_programs", before_all(library), url=sentinel[0].url, runs=80
+        "greenlet_exits", "short_programs", patch_first_flags(library), url=sentinel[0].url, runs=80
     ) as child:
         assert json.loads(finish(child, 120)) == [0] * 80
 
@@ -140,12 +142,12 @@ def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
 def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
     require(library)
     group, _, url = sentinel
-    with program("greenlet_exits", "locks_in_last_handler", before_all(library), url=url) as child:
+    with program("greenlet_exits", "locks_in_last_handler", patch_first_flags(library), url=url) as child:
         expect(child, "holding")
         for _ in range(2):
             raw(group.primary, "CLIENT", "KILL", "TYPE", "normal")
             wait_for_renewal(group.primary)
-        tell(child)
+        send_line(child)
         assert finish(child) == "True\n"
 
 
@@ -153,7 +155,7 @@ def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
 @libraries
 def test_a_thread_that_is_stuck_delays_the_exit_no_longer_than_guaranteed(library):
     require(library)
-    with program("greenlet_exits", "leaves_beside_stuck_thread", before_all(library)) as child:
+    with program("greenlet_exits", "exit_with_stuck_thread", patch_first_flags(library)) as child:
         delay = float(finish(child))
-    with check_of_time():
+    with timing_check():
         assert delay < 1.5 * SLACK  # T + 0.5 seconds; it includes a part of the finalization

@@ -12,8 +12,8 @@ from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
 from tests.support.clients import Client, eventually, raw
-from tests.support.programs import expect, finish, program, tell
-from tests.support.programs.greenlets import before_all
+from tests.support.programs import expect, finish, program, send_line
+from tests.support.programs.greenlets import patch_first_flags
 
 pytestmark = [pytest.mark.slow, libraries]
 NAME = "invoice"
@@ -29,10 +29,10 @@ def holder(library, request):
     @contextmanager
     def hold(url: str):
         arguments = {"url": url, "key": NAME, "is_blocked": request.param == "blocked"}
-        with program("greenlet_faults", "holds", before_all(library), **arguments) as process:
+        with program("greenlet_faults", "holds", patch_first_flags(library), **arguments) as process:
             expect(process, "holding")
             yield
-            tell(process)
+            send_line(process)
             assert json.loads(finish(process, may_lose=BRIEF_LOCKS)) is True
 
     return hold
@@ -92,5 +92,5 @@ def test_a_lease_follows_a_moving_slot(holder):
 @pytest.mark.parametrize("scenario", ["starts_from_background", "wakes_without_switching", "shares_a_mutex"])
 def test_real_threads_and_greenlets_work_together(library, scenario):
     require(library)
-    with program("greenlet_faults", scenario, before_all(library)) as process:
+    with program("greenlet_faults", scenario, patch_first_flags(library)) as process:
         assert json.loads(finish(process)) is True

@@ -21,15 +21,20 @@ from redbolt._base import process as _process
 from redbolt.local import LocalCluster, LocalNode, LocalNodes
 from tests.support.clients import SLACK, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
+from tests.support.deployments import LOCK_TYPES
 from tests.support.processes import needs_epoll
 from tests.support.programs import finish, program
-from tests.support.programs.greenlets import FIRST, IMPORTED, MADE, before_all
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import LOCK_TYPES
+from tests.support.programs.greenlets import (
+    PATCH_AFTER_IMPORT,
+    PATCH_AFTER_LOCKS,
+    PATCH_FIRST,
+    patch_first_flags,
+)
+from tests.support.timing_checks import timing_check
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
-MOMENTS = (FIRST, IMPORTED, MADE)
+MOMENTS = (PATCH_FIRST, PATCH_AFTER_IMPORT, PATCH_AFTER_LOCKS)
 
 libraries = pytest.mark.parametrize("library", LIBRARIES)
 moments = pytest.mark.parametrize("when", MOMENTS)
@@ -53,7 +58,7 @@ def _no_guard_zones_on_the_stack(monkeypatch):
 def told(scenario: str, library: str, when: str, may_lose: str = "", **arguments: Any) -> Any:
     """The result of a scenario of `tests.support.programs.greenlets`."""
     require(library)
-    flags = before_all(library) if when == FIRST else ()
+    flags = patch_first_flags(library) if when == PATCH_FIRST else ()
     with program("greenlets", scenario, flags, library=library, when=when, **arguments) as process:
         return json.loads(finish(process, may_lose=may_lose))
 
@@ -66,7 +71,7 @@ def three_urls(nodes: LocalNodes) -> list[str]:
 @libraries
 @moments
 def test_a_greenlet_has_its_own_value_whenever_threads_were_patched(library: str, when: str) -> None:
-    facts = told("values", library, when)
+    facts = told("thread_locals", library, when)
     assert facts == dict.fromkeys(facts, True)
 
 
@@ -97,11 +102,11 @@ def test_a_thread_has_its_own_value_until_it_ends() -> None:
 @libraries
 @moments
 def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(library: str, when: str) -> None:
-    said = told("choice", library, when)
+    said = told("engine_choice", library, when)
     reason = (
         f"{library} has patched threads, and a greenlet that waits in the native engine blocks all others"
     )
-    assert said.pop("before") == ("native" if when == MADE else "pure")
+    assert said.pop("before") == ("native" if when == PATCH_AFTER_LOCKS else "pure")
     for choice in ("default", "older lock", "new lock"):
         assert said.pop(choice) == f"pure ({reason})"
     assert set(said) == {"engine()", "engine=", "REDBOLT_ENGINE"}
@@ -139,7 +144,7 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
     require(library)
     with program("greenlets", "releases", library=library, urls=three_urls(valkeys)) as process:
         others_ran = json.loads(finish(process))
-        with check_of_time():
+        with timing_check():
             assert others_ran == dict.fromkeys(LOCK_TYPES, True)
 
 
@@ -148,7 +153,7 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
 @moments
 def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
     waiters, free, again = 0, True, True
-    seen = told("leaves", library, when, urls=three_urls(valkeys))
+    seen = told("aborted_waits", library, when, urls=three_urls(valkeys))
     assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
 
 
@@ -162,9 +167,14 @@ def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str,
 def test_a_lease_is_renewed_while_all_greenlets_stand_still(library, way, valkey, request):
     url = request.getfixturevalue(way).url if way in ("postgresql", "mariadb") else valkey.url
     url = url.replace("127.0.0.1", "localhost") if way == "reconnects" else url
-    when = IMPORTED if way == "patched later" else FIRST
+    when = PATCH_AFTER_IMPORT if way == "patched later" else PATCH_FIRST
     is_kept, new_threads = told(
-        "stands_still", library, when, url=url, cuts=way in ("reconnects", "dials"), dials=way == "dials"
+        "blocked_hub",
+        library,
+        when,
+        url=url,
+        disconnects=way in ("reconnects", "dials"),
+        custom_connect=way == "dials",
     )
     assert is_kept
     assert new_threads <= 2  # gevent has one to resolve names
@@ -173,13 +183,13 @@ def test_a_lease_is_renewed_while_all_greenlets_stand_still(library, way, valkey
 @pytest.mark.slow
 @libraries
 def test_a_standstill_does_not_count_against_the_server(library, valkey):
-    assert told("connects_late", library, FIRST, url=valkey.url) == [True] * 10
+    assert told("connects_late", library, PATCH_FIRST, url=valkey.url) == [True] * 10
 
 
 @pytest.mark.slow
 @pytest.mark.gate
 def test_zookeeper_warns_about_greenlets(request):
-    [message] = told("warns", "gevent", FIRST, url=request.getfixturevalue("zookeepers").url)
+    [message] = told("warns", "gevent", PATCH_FIRST, url=request.getfixturevalue("zookeepers").url)
     assert "the heartbeats to ZooKeeper are sent by a greenlet" in message
 
 
@@ -197,13 +207,13 @@ def test_a_celery_worker_keeps_its_lock_through_a_query_of_three_leases(valkey, 
 @pytest.mark.slow
 @libraries
 def test_local_servers_start_without_a_complaint(library: str) -> None:
-    assert told("servers", library, FIRST) is True
+    assert told("servers", library, PATCH_FIRST) is True
 
 
 @pytest.mark.slow
 @moments
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
-    assert told("crowd", "gevent", when, urls=three_urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
+    assert told("contention", "gevent", when, urls=three_urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
 
 
 @pytest.mark.slow
@@ -211,7 +221,9 @@ def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: Loca
     require("gevent")
     with (
         LocalCluster() as cluster,
-        program("greenlets", "older", library="gevent", url=valkey.url, cluster_url=cluster.url) as process,
+        program(
+            "greenlets", "created_before_patch", library="gevent", url=valkey.url, cluster_url=cluster.url
+        ) as process,
     ):
         assert json.loads(finish(process)) == [True] * 6
 
@@ -219,7 +231,7 @@ def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: Loca
 @pytest.mark.slow
 @needs_epoll
 def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
-    said = told("refused", "eventlet", FIRST, urls=three_urls(valkeys), forced=None)
+    said = told("refused", "eventlet", PATCH_FIRST, urls=three_urls(valkeys), forced=None)
     text = (
         "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use the lock"
         " in a green thread"
@@ -230,7 +242,7 @@ def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
 @pytest.mark.slow
 @libraries
 def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkeys: LocalNodes) -> None:
-    said = told("refused", library, MADE, urls=three_urls(valkeys), forced="pure")
+    said = told("refused", library, PATCH_AFTER_LOCKS, urls=three_urls(valkeys), forced="pure")
     assert said["Lock"].startswith(
         f"SetupError: {library} has patched threads after locks of the pure engine"
     )

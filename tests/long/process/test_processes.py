@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.support.clients import eventually, no_key_stays, raw
+from tests.support.clients import assert_servers_empty, eventually, raw
 from tests.support.programs import finish, program
-from tests.support.programs.places import lock_on
+from tests.support.programs.lock_factories import lock_on
 
 # ---- threads at work ----
 
@@ -32,7 +32,7 @@ def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
 
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(work, range(8))) == list(range(8))
-    no_key_stays(urls)
+    assert_servers_empty(urls)
 
 
 @pytest.mark.parametrize("objects", ["one each", "one for all", "one for all, with one lease"])

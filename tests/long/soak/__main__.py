@@ -15,8 +15,8 @@ from contextlib import ExitStack
 
 import redbolt
 from redbolt.local import LocalNodes
-from tests.support.cancels.cell import PATHS, Cell, Figures
-from tests.support.cancels.operations import cells
+from tests.support.cancels.case import PATHS, CancelCase, CancelStats
+from tests.support.cancels.operations import cancel_cases
 from tests.support.event_loops import LOOPS
 from tests.support.proxy import FaultProxy
 
@@ -28,11 +28,11 @@ HEAD = (
 RULE = "|---|---|---|---|---|" + "--:|" * 6
 
 
-def row(names: Sequence[str], figures: Figures) -> str:
+def row(names: Sequence[str], figures: CancelStats) -> str:
     """Format a row of the table."""
     counts = (
-        figures.cancels, figures.before, figures.under_way, figures.finished, figures.left,
-        f"{figures.longest * 1000:.1f}",
+        figures.cancels, figures.before_send, figures.in_flight, figures.finished, figures.leaked_tokens,
+        f"{figures.max_cleanup_time * 1000:.1f}",
     )  # fmt: skip
     return f"| {' | '.join((*names, *map(str, counts)))} |"
 
@@ -47,16 +47,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     started = time.monotonic()
     wrong = skipped = 0
-    sums: dict[tuple[str, str, str], Figures] = {}
+    sums: dict[tuple[str, str, str], CancelStats] = {}
     print(HEAD, RULE, sep="\n")
     with ExitStack() as stack:
         nodes = stack.enter_context(LocalNodes(5))
         proxies = [stack.enter_context(FaultProxy(node)) for node in nodes]
         for (lock_type, operation), engine_kind, loop_kind, path in itertools.product(
-            cells(), KINDS, LOOPS, PATHS
+            cancel_cases(), KINDS, LOOPS, PATHS
         ):
             between = proxies if path == "delayed" else ()
-            cell = Cell(lock_type, operation, engine_kind, loop_kind, nodes, between, options.seed)
+            cell = CancelCase(lock_type, operation, engine_kind, loop_kind, nodes, between, options.seed)
             if options.only not in str(cell):
                 continue
             if time.monotonic() - started > options.minutes * 60:
@@ -66,18 +66,18 @@ def main(argv: Sequence[str] | None = None) -> int:
                 figures = cell.run(options.cancels)
             except Exception as error:
                 wrong += 1
-                figures = cell.figures
+                figures = cell.stats
                 notes = "; ".join(getattr(error, "__notes__", []))
                 print(f"WRONG: {cell}: {error!r} {notes}", file=sys.stderr)
             finally:
                 redbolt.close()
             where = engine_kind, loop_kind, path
-            sums[where] = sums.get(where, Figures()) + figures
+            sums[where] = sums.get(where, CancelStats()) + figures
             print(row((operation, lock_type, *where), figures), flush=True)
     print("", HEAD, RULE, sep="\n")
     for where, figures in sums.items():
         print(row(("all", "all", *where), figures))
-    print(row(("all", "all", "all", "all", "all"), sum(sums.values(), Figures())))
+    print(row(("all", "all", "all", "all", "all"), sum(sums.values(), CancelStats())))
     took = time.monotonic() - started
     print(f"\n{took:.0f} s; {wrong} cells went wrong, {skipped} were left out for want of time")
     return 1 if wrong or skipped else 0

@@ -1,3 +1,3 @@
 """Fixtures for the tests of hand-offs."""
 
-from tests.support.waiters import line  # noqa: F401
+from tests.support.waiters import waiters  # noqa: F401

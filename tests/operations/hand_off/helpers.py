@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tests.support.clients import SLACK
+from tests.support.deployments import Deployment
 from tests.support.waiters import AnyLock, tokens_on
-from tests.support.waiting import Deployment
 
 LONG_TIMEOUT = 5.0 * SLACK
 

@@ -14,15 +14,24 @@ from redbolt._base.clock import now_ns
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock, tokens
-from tests.support.actors import WAYS, each_way
+from tests.support.actors import APIS, each_api
 from tests.support.clients import eventually, raw
-from tests.support.faults import E
+from tests.support.deployments import LOCK_TYPES, NAME, Deployment
+from tests.support.faults import TOLERANCE
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import AnyLock, Holder, Stay, Waiters, count_writes, nothing_left, token_on, writes
-from tests.support.waiting import LOCK_TYPES, NAME, Deployment
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import (
+    AnyLock,
+    HeldSection,
+    Holder,
+    Waiters,
+    assert_no_keys_left,
+    token_on,
+    write_commands,
+    write_names,
+)
 
 
 class Monitors:
@@ -54,44 +63,42 @@ def expect_token_on_all(deployment: Deployment, token: bytes) -> None:
 
 @pytest.mark.timing
 @pytest.mark.parametrize("renew", [False, True], ids=["fixed", "renewed"])
-@pytest.mark.parametrize("receiver", WAYS)
-@pytest.mark.parametrize("giver", WAYS)
+@pytest.mark.parametrize("receiver", APIS)
+@pytest.mark.parametrize("giver", APIS)
 @pytest.mark.parametrize("actors", ["tasks"], indirect=True)
 @pytest.mark.every_case
 def test_hand_off_is_a_single_write_per_server(
-    deployment: Deployment, line: Waiters, giver: str, receiver: str, renew: bool
+    deployment: Deployment, waiters: Waiters, giver: str, receiver: str, renew: bool
 ) -> None:
     """One write replaces the old token with the new one and sets a full lease. No other write is sent."""
     lock_factories = {"threads": partial(deployment.lock, classes=redbolt), "tasks": deployment.lock}
-    holder, section = Holder(lock_factories[giver](timeout=20 if renew else 5, renew=renew)), Stay()
+    holder, section = Holder(lock_factories[giver](timeout=20 if renew else 5, renew=renew)), HeldSection()
     expect_token_on_all(deployment, holder.token)
-    line.join(0, lock_factories[receiver](timeout=20, renew=renew), inside=section)
-    line.listens()
+    waiters.join(0, lock_factories[receiver](timeout=20, renew=renew), inside=section)
+    waiters.wait_until_listening()
     with Monitors(deployment) as monitors:
-        holder.let_go().result()
+        holder.start_release().result()
         lease = section.inside()
         assert lease.token != holder.token
         expect_token_on_all(deployment, lease.token)
         # The first waiter may check whether the lock is free by an attempt to acquire it, which is refused.
         seen = [[argv for argv in server_log if "NX" not in argv] for server_log in monitors.seen()]
-        write_kinds = [
-            [kind for kind in count_writes(server_log) if kind != "acquire"] for server_log in seen
-        ]
+        write_kinds = [[kind for kind in write_names(server_log) if kind != "acquire"] for server_log in seen]
         assert write_kinds == [["hand off"]] * len(deployment.servers)
         if deployment.lock_type != "ReentrantLock":
             old, new = holder.token.decode(), lease.token.decode()
-            assert [[argv[3:] for argv in writes(server_log)] for server_log in seen] == [
+            assert [[argv[3:] for argv in write_commands(server_log)] for server_log in seen] == [
                 [(NAME, new, old, "20000")] for _ in deployment.servers
             ]
     for server in deployment.servers:
         ttl_ms = raw(server, "PTTL", NAME)
         assert 0 < ttl_ms <= 20_000
-        with check_of_time():
-            assert ttl_ms > 19_000 - 1000 * E
+        with timing_check():
+            assert ttl_ms > 19_000 - 1000 * TOLERANCE
     assert lease.held
     assert lease.left() < 20
-    with check_of_time():
-        assert lease.left() > 19 - E
+    with timing_check():
+        assert lease.left() > 19 - TOLERANCE
     section.leave()
     assert holder.lease.ended
     assert not holder.lease.held
@@ -103,11 +110,11 @@ def test_reentrant_hand_off_leaves_one_owner_with_a_hold_count_of_one(
 ) -> None:
     """The new count is always one. The change is atomic: no client sees the lock free, or held twice."""
     with Deployment("ReentrantLock", engine_kind, [node]) as deployment:
-        line, section = Waiters(deployment.lock), Stay()
+        waiters, section = Waiters(deployment.lock), HeldSection()
         holder = deployment.lock(timeout=5)
         for _ in range(3):
             holder.acquire()
-        line.join(0, deployment.lock(timeout=20), inside=section)
+        waiters.join(0, deployment.lock(timeout=20), inside=section)
         old = holder.lease
         assert old is not None
         holder.release()
@@ -121,16 +128,16 @@ def test_reentrant_hand_off_leaves_one_owner_with_a_hold_count_of_one(
         assert old.token != lease.token
         ttl_ms = raw(node, "PTTL", NAME)
         assert 0 < ttl_ms <= 20_000
-        with check_of_time():
-            assert ttl_ms > 19_000 - 1000 * E
+        with timing_check():
+            assert ttl_ms > 19_000 - 1000 * TOLERANCE
         assert old.ended
         section.leave()
-        assert line.end() == [True]
-        nothing_left([node])
+        assert waiters.end() == [True]
+        assert_no_keys_left([node])
 
 
 def test_the_next_holder_of_a_reentrant_lock_can_acquire_it_again(
-    deployment: Deployment, line: Waiters
+    deployment: Deployment, waiters: Waiters
 ) -> None:
     if deployment.lock_type != "ReentrantLock":
         return
@@ -143,18 +150,18 @@ def test_the_next_holder_of_a_reentrant_lock_can_acquire_it_again(
         counts.append(list(raw(deployment.servers[0], "HGETALL", NAME).values()))
 
     with deployment.lock():
-        line.join(0, inside=reenter)
-    line.end()
+        waiters.join(0, inside=reenter)
+    waiters.end()
     assert counts == [[b"2"], [b"1"]]
 
 
 def test_a_second_release_by_the_previous_holder_does_not_free_the_lock(
-    deployment: Deployment, line: Waiters
+    deployment: Deployment, waiters: Waiters
 ) -> None:
-    section = Stay()
+    section = HeldSection()
     holder = deployment.lock()
     holder.acquire()
-    line.join(0, inside=section)
+    waiters.join(0, inside=section)
     holder.release()
     lease = section.inside()
     expect_token_on_all(deployment, lease.token)
@@ -163,7 +170,7 @@ def test_a_second_release_by_the_previous_holder_does_not_free_the_lock(
             holder.release()
         with pytest.raises(LockNotOwned):
             holder.extend(1)
-        assert all(not count_writes(server_log) for server_log in monitors.seen())
+        assert all(not write_names(server_log) for server_log in monitors.seen())
     assert not holder.held
     assert not holder.owned()
     expect_token_on_all(deployment, lease.token)
@@ -178,9 +185,9 @@ def test_shared_lock_object_cannot_be_released_again_after_a_hand_off(
     for lock_type in ("Lock", "RedLock"):
         with Deployment(lock_type, engine_kind, list(valkeys)) as deployment:
             first, second = (deployment.lock(thread_local=False) for _ in range(2))
-            line, section = Waiters(deployment.lock), Stay()
+            waiters, section = Waiters(deployment.lock), HeldSection()
             first.acquire()
-            line.join(0, second, inside=section)
+            waiters.join(0, second, inside=section)
             InBackground(first.release).result()
             lease = section.inside()
             with pytest.raises(LockNotOwned):
@@ -193,7 +200,7 @@ def test_shared_lock_object_cannot_be_released_again_after_a_hand_off(
             )  # type: ignore[misc]
             section.leave()
             with pytest.raises(LockNotOwned):
-                line.end()
+                waiters.end()
 
 
 @pytest.mark.every_case
@@ -204,24 +211,24 @@ def test_handed_off_lease_starts_before_the_write_is_sent(engine_kind: str, valk
         def make_lock() -> AnyLock:
             return redbolt.Lock(proxy.url, NAME, 10, sleep=60, node_timeout=100, engine=engine_kind)
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = Holder(make_lock())
-        line.join(0, inside=section)
+        waiters.join(0, inside=section)
         proxy.hold("down")
         before = now_ns()
-        holder.let_go()
+        holder.start_release()
         eventually(lambda: token_on(valkey) != holder.token)
         written = now_ns()
         clock(3)
-        proxy.heal()
+        proxy.clear_faults()
         lease = section.inside()
         holder.releasing.result()
         assert lease.token == token_on(valkey)
         assert before <= lease.started_ns <= written
         assert lease.left() < 7
         section.leave()
-        line.end()
-        nothing_left([valkey])
+        waiters.end()
+        assert_no_keys_left([valkey])
 
 
 def test_hand_off_reply_after_lease_expiry_grants_nothing(engine_kind: str, valkey: LocalNode, clock) -> None:
@@ -230,56 +237,56 @@ def test_hand_off_reply_after_lease_expiry_grants_nothing(engine_kind: str, valk
         def make_lock() -> AnyLock:
             return redbolt.Lock(proxy.url, NAME, 10, sleep=0.01, node_timeout=100, engine=engine_kind)
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = Holder(make_lock())
-        line.join(0, inside=section)
+        waiters.join(0, inside=section)
         proxy.hold("down")
-        holder.let_go()
+        holder.start_release()
         eventually(lambda: token_on(valkey) != holder.token)
         late = token_on(valkey)
         clock(11)
-        proxy.heal()
+        proxy.clear_faults()
         with pytest.raises(LockLost):  # the holder's own lease has expired as well
             holder.releasing.result()
         assert section.inside().token != late
         section.leave()
-        line.end()
-        nothing_left([valkey])
+        waiters.end()
+        assert_no_keys_left([valkey])
 
 
-def test_expired_lease_is_not_handed_off(deployment: Deployment, line: Waiters, clock) -> None:
-    holder, section = Holder(deployment.lock(timeout=10)), Stay()
+def test_expired_lease_is_not_handed_off(deployment: Deployment, waiters: Waiters, clock) -> None:
+    holder, section = Holder(deployment.lock(timeout=10)), HeldSection()
     # A tracking waiter gets no reservation to exchange.
-    line.join(0, deployment.lock(waiting="tracking"), inside=section)
+    waiters.join(0, deployment.lock(waiting="tracking"), inside=section)
     with Monitors(deployment) as monitors:
         clock(11)
-        holder.let_go()
+        holder.start_release()
         section.inside()
         try:
             holder.releasing.result()
         except LockLost:
             pass
-        assert all("hand off" not in count_writes(server_log) for server_log in monitors.seen())
+        assert all("hand off" not in write_names(server_log) for server_log in monitors.seen())
     section.leave()
-    line.end()
-    nothing_left(deployment.servers)
+    waiters.end()
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- consecutive hand-offs ----
 
 
-@each_way
+@each_api
 @pytest.mark.parametrize("max_handoffs", [0, 1, 3])
 @pytest.mark.usefixtures("untimed_turns")
 def test_lock_is_released_on_the_server_after_max_handoffs(deployment: Deployment, max_handoffs: int) -> None:
     """After ``max_handoffs`` hand-offs the key is deleted, so that other processes can acquire the lock."""
-    line = Waiters(lambda: deployment.lock(max_handoffs=max_handoffs))
+    waiters = Waiters(lambda: deployment.lock(max_handoffs=max_handoffs))
     with Monitor(deployment.in_order()[0]) as monitor:
         with deployment.lock(max_handoffs=max_handoffs):
-            line.join_all(range(9))
-        assert line.end() == [True] * 9
-        write_kinds = count_writes(monitor.seen())
-    assert line.served == list(range(9))
+            waiters.join_all(range(9))
+        assert waiters.end() == [True] * 9
+        write_kinds = write_names(monitor.seen())
+    assert waiters.served == list(range(9))
     runs, run = [], 0
     for kind in write_kinds:
         if kind == "hand off":
@@ -290,26 +297,26 @@ def test_lock_is_released_on_the_server_after_max_handoffs(deployment: Deploymen
     assert max(runs) == max_handoffs
     assert len(runs) >= 10 // (max_handoffs + 1)
     assert sum(runs) <= 9 - 9 // (max_handoffs + 1)
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.usefixtures("untimed_turns")
 def test_max_handoffs_defaults_to_sixteen(deployment: Deployment) -> None:
-    line, in_a_row = Waiters(deployment.lock), []
+    waiters, in_a_row = Waiters(deployment.lock), []
     with Monitor(deployment.in_order()[0]) as monitor:
         with deployment.lock():
-            line.join_all(range(20), inside=lambda _: in_a_row.append(line.queue.handoffs))
-        line.end()
-        write_kinds = [kind for kind in count_writes(monitor.seen()) if kind in ("hand off", "release")]
+            waiters.join_all(range(20), inside=lambda _: in_a_row.append(waiters.queue.handoffs))
+        waiters.end()
+        write_kinds = [kind for kind in write_names(monitor.seen()) if kind in ("hand off", "release")]
     assert in_a_row[:17] == [*range(1, 17), 0]
     if len(deployment.servers) == 1:  # with several servers, a slow one may get a delete instead
         # Before that, a refused attempt may have been undone.
         write_kinds = write_kinds[write_kinds.index("hand off") :]
         assert write_kinds[:17] == ["hand off"] * 16 + ["release"]
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
-@each_way
+@each_api
 def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -> None:
     with Monitors(deployment) as monitors:
         threads = []
@@ -317,11 +324,11 @@ def test_no_lock_is_handed_off_without_the_local_queue(deployment: Deployment) -
             for _ in range(4):
                 lock = deployment.lock(local_queue=False)
                 threads.append(InBackground(lambda lock=lock: [lock.acquire(), lock.release()]))  # type: ignore[misc]
-            eventually(lambda: deployment.looks() >= 4)
+            eventually(lambda: deployment.ttl_query_count() >= 4)
         for thread in threads:
             thread.result()
-        assert all("hand off" not in count_writes(server_log) for server_log in monitors.seen())
-    nothing_left(deployment.servers)
+        assert all("hand off" not in write_names(server_log) for server_log in monitors.seen())
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- servers that lack the command ----
@@ -340,26 +347,26 @@ def test_hand_off_works_on_every_kind_of_server(engine_kind: str, nodes: LocalNo
             "node_timeout": LONG_TIMEOUT,
             **({"quorum": 5} if lock_type == "RedLock" else {}),
         }
-        line = Waiters(lambda: deployment.lock(**options))
+        waiters = Waiters(lambda: deployment.lock(**options))
         leases: list[Lease] = []
         with Monitor(deployment.servers[0]) as monitor:
             with deployment.lock(**options) as lock:
                 assert lock.lease is not None
                 leases.append(lock.lease)
-                line.join_all(range(6), inside=lambda lock: leases.append(lock.lease))
-            assert line.end() == [True] * 6
+                waiters.join_all(range(6), inside=lambda lock: leases.append(lock.lease))
+            assert waiters.end() == [True] * 6
             seen = monitor.seen()
-        assert line.served == list(range(6))
+        assert waiters.served == list(range(6))
         tokens = {lease.token.decode() for lease in leases}
         assert len(tokens) == 7
         shown = str(seen)
         assert all(token in shown for token in tokens)
         seen = [argv for argv in seen if tokens & set(argv)]  # without pending undos of earlier tests
         # A server that lacks the compare-and-set command receives it once.
-        written = count_writes(seen)
+        written = write_names(seen)
         assert 6 <= written.count("hand off") <= 7, shown
         assert "release" not in written[written.index("hand off") : -1], shown
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
 
 
 # ---- renewed leases ----
@@ -367,30 +374,30 @@ def test_hand_off_works_on_every_kind_of_server(engine_kind: str, nodes: LocalNo
 
 @pytest.mark.timing
 def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: Deployment, clock) -> None:
-    line, section = Waiters(lambda: renewing_lock(deployment)), Stay()
+    waiters, section = Waiters(lambda: renewing_lock(deployment)), HeldSection()
     holder = Holder(renewing_lock(deployment))
     expect_token_on_all(deployment, holder.token)
     renewal = holder.lease.renewal
     assert renewal is not None
     renewal.pause()  # otherwise the clock jump would trigger a renewal
     clock(6)  # before anybody waits: a waiter would wake up, and its attempt would race with the hand-off
-    line.join(0, inside=section)
-    line.listens()
+    waiters.join(0, inside=section)
+    waiters.wait_until_listening()
     with Monitors(deployment) as monitors:
-        holder.let_go().result()
+        holder.start_release().result()
         lease = section.inside()
         expect_token_on_all(deployment, lease.token)
         for seen in monitors.seen():  # after the clock change, the first waiter may have tried, too
-            assert [kind for kind in count_writes(seen) if kind != "acquire"] == ["hand off"]
+            assert [kind for kind in write_names(seen) if kind != "acquire"] == ["hand off"]
     assert lease.token != holder.token
     assert lease.left() < 10
-    with check_of_time():
-        assert lease.left() > 9 - E
+    with timing_check():
+        assert lease.left() > 9 - TOLERANCE
     for server in deployment.servers:
         ttl_ms = raw(server, "PTTL", NAME)
         assert 0 < ttl_ms <= 10_000
-        with check_of_time():
-            assert ttl_ms > 9_000 - 1000 * E
+        with timing_check():
+            assert ttl_ms > 9_000 - 1000 * TOLERANCE
     section.leave()
-    line.end()
-    nothing_left(deployment.servers)
+    waiters.end()
+    assert_no_keys_left(deployment.servers)

@@ -15,16 +15,16 @@ from redbolt._engine import Settings
 from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
 from redbolt.local import LocalNodes
 from tests.operations.hand_off.helpers import LONG_TIMEOUT, tokens
-from tests.support.clients import PATIENT, SLACK, eventually, raw
-from tests.support.faults import E, Field, T, within
+from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
+from tests.support.deployments import NAME, Deployment
+from tests.support.faults import FAULT_TIMEOUT, TOLERANCE, FaultyNodes, finishes_within
 from tests.support.proxy import FaultProxy
-from tests.support.requests import InBackground, ask
+from tests.support.requests import InBackground, send_request
 from tests.support.resp import OK
-from tests.support.scripted import ScriptedNode
+from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import AnyLock, Holder, Stay, Waiters, nothing_left, token_on
-from tests.support.waiting import NAME, Deployment
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import AnyLock, HeldSection, Holder, Waiters, assert_no_keys_left, token_on
 
 ENTER_LUA = REENTRANT_ACQUIRE.variants[-1][1]
 
@@ -39,31 +39,31 @@ def test_hand_off_succeeds_while_a_minority_of_nodes_fails(
     engine_kind: str, valkeys: LocalNodes, fault: str, faulty_count: int
 ) -> None:
     """The hand-off is confirmed in time, and the old token stays on no node."""
-    with Field(valkeys, 5, faulty_count, fault, engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, 5, faulty_count, fault, engine_kind) as faulty_nodes:
         faulty_nodes.warm_up()
 
         def make_lock(**options: Any) -> AnyLock:
             return faulty_nodes.lock(NAME, blocking=True, sleep=60, **options)
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = Holder(make_lock())
         eventually(lambda: list(map(token_on, faulty_nodes.servers())) == [holder.token] * 5)
-        line.join(0, inside=section)
-        line.join(1)
-        faulty_nodes.strike()
-        with within(T + E):
-            holder.let_go().result()
+        waiters.join(0, inside=section)
+        waiters.join(1)
+        faulty_nodes.start_fault()
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE):
+            holder.start_release().result()
         lease = section.inside()
         assert lease.token != holder.token
         assert lease.held
         eventually(lambda: list(map(token_on, faulty_nodes.good)) == [lease.token] * len(faulty_nodes.good))
-        faulty_nodes.heal()
+        faulty_nodes.clear_faults()
         eventually(
             lambda: holder.token not in map(token_on, faulty_nodes.servers()), 2, "the old token is gone"
         )
         section.leave()
-        assert line.end() == [True, True]
-        nothing_left(faulty_nodes.servers(), 2)
+        assert waiters.end() == [True, True]
+        assert_no_keys_left(faulty_nodes.servers(), 2)
 
 
 @pytest.mark.timing
@@ -75,23 +75,23 @@ def test_hand_off_without_a_quorum_is_undone(
     """Nodes that replaced the token undo that, and the release can be retried. The waiters keep waiting, and
     acquire the lock when the nodes recover.
     """
-    with Field(valkeys, node_count, faulty_count, fault, engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, node_count, faulty_count, fault, engine_kind) as faulty_nodes:
         faulty_nodes.warm_up()
 
         def make_lock(**options: Any) -> AnyLock:
             return faulty_nodes.lock(NAME, blocking=True, sleep=0.02, **options)
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = make_lock()
         holder.acquire()
         assert holder.lease is not None
         old = holder.lease
         eventually(lambda: list(map(token_on, faulty_nodes.servers())) == [old.token] * node_count)
-        line.join(0, inside=section)
-        line.join(1)
-        faulty_nodes.strike()
+        waiters.join(0, inside=section)
+        waiters.join(1)
+        faulty_nodes.start_fault()
         confirmed = False
-        with within(T + E):
+        with finishes_within(FAULT_TIMEOUT + TOLERANCE):
             try:
                 holder.release()
                 confirmed = True
@@ -100,8 +100,8 @@ def test_hand_off_without_a_quorum_is_undone(
         assert not holder.held
         if fault not in ("cut", "lost"):  # these faults happen only once
             assert not confirmed
-            assert line.served == []
-        faulty_nodes.heal()
+            assert waiters.served == []
+        faulty_nodes.clear_faults()
         if not confirmed:
 
             def retry_release() -> bool:
@@ -118,31 +118,31 @@ def test_hand_off_without_a_quorum_is_undone(
         assert lease.held
         assert lease.token != old.token
         section.leave()
-        assert line.end() == [True, True]
-        assert line.served == [0, 1]
-        nothing_left(faulty_nodes.servers(), 2)
+        assert waiters.end() == [True, True]
+        assert waiters.served == [0, 1]
+        assert_no_keys_left(faulty_nodes.servers(), 2)
 
 
 @pytest.mark.parametrize("node_count", [1, 5])
 def test_lost_lock_is_not_handed_off(engine_kind: str, valkeys: LocalNodes, node_count: int) -> None:
-    with Field(valkeys, node_count, 0, "emptied", engine_kind) as faulty_nodes:
+    with FaultyNodes(valkeys, node_count, 0, "emptied", engine_kind) as faulty_nodes:
 
         def make_lock(**options: Any) -> AnyLock:
-            return faulty_nodes.lock(NAME, blocking=True, sleep=60, node_timeout=PATIENT, **options)
+            return faulty_nodes.lock(NAME, blocking=True, sleep=60, node_timeout=LONG_NODE_TIMEOUT, **options)
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = Holder(make_lock())
-        line.join(0, inside=section)
+        waiters.join(0, inside=section)
         for server in faulty_nodes.good:
             eventually(lambda server=server: raw(server, "DEL", NAME) == 1)  # type: ignore[misc]
         try:
             with pytest.raises(LockLost):
-                holder.let_go().result()
+                holder.start_release().result()
             section.inside()
         finally:
             section.leave()
-        assert line.end() == [True]
-        nothing_left(faulty_nodes.servers())
+        assert waiters.end() == [True]
+        assert_no_keys_left(faulty_nodes.servers())
 
 
 @pytest.mark.timing
@@ -164,19 +164,19 @@ def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
                 urls, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line, section = Waiters(make_lock), Stay()
+        waiters, section = Waiters(make_lock), HeldSection()
         holder = Holder(make_lock())
         eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
         more = 0 if reply_order == "first" else 3
-        line.join_all(range(more))
-        line.join(more, inside=section)
-        line.listens()
+        waiters.join_all(range(more))
+        waiters.join(more, inside=section)
+        waiters.wait_until_listening()
         missing_key_nodes = list(valkeys)[5 - lost :]
         for server in missing_key_nodes:
             raw(server, "DEL", NAME)
         for proxy in proxies[: 5 - lost] if reply_order == "first" else proxies[5 - lost :]:
             proxy.delay(down=0.02 * SLACK)
-        holder.let_go().result()
+        holder.start_release().result()
         lease = section.inside()
         try:
             eventually(
@@ -185,25 +185,25 @@ def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
             for server in missing_key_nodes:
                 ttl_ms = raw(server, "PTTL", NAME)
                 assert 0 < ttl_ms <= 10_000
-                with check_of_time():
-                    assert ttl_ms > 9_000 - 1000 * E
+                with timing_check():
+                    assert ttl_ms > 9_000 - 1000 * TOLERANCE
         finally:
             section.leave()
-            line.end()
-        nothing_left(valkeys)
+            waiters.end()
+        assert_no_keys_left(valkeys)
 
 
-def test_a_lock_held_by_another_client_is_not_handed_off(deployment: Deployment, line: Waiters) -> None:
+def test_a_lock_held_by_another_client_is_not_handed_off(deployment: Deployment, waiters: Waiters) -> None:
     holder = Holder(deployment.lock())
-    line.join(0)
-    line.listens()
+    waiters.join(0)
+    waiters.wait_until_listening()
     deployment.take()
     foreign = tokens(deployment)
     with pytest.raises(LockLost):
-        holder.let_go().result()
+        holder.start_release().result()
     assert tokens(deployment) == foreign
-    assert line.served == []
-    assert line.size == 1
+    assert waiters.served == []
+    assert waiters.size == 1
     deployment.free()
 
 
@@ -233,7 +233,7 @@ def test_hand_off_is_ordered_after_an_unanswered_write_of_the_previous_token(
 
         assert run(take, b"one", quorum=3)
         assert run(swap, b"two", b"one")
-        busy = InBackground(lambda: ask(engine, EXISTS, key=b"other", quorum=3, limit=1))
+        busy = InBackground(lambda: send_request(engine, EXISTS, key=b"other", quorum=3, limit=1))
         assert asked.wait(LONG_TIMEOUT)
         assert run(swap, b"three", b"two")
 
@@ -269,19 +269,19 @@ def test_consecutive_hand_offs_leave_no_token_on_a_delayed_node(
 
         others = [InBackground(lambda number=number: disturb(number)) for number in range(3)]  # type: ignore[misc]
         for attempt in range(15):
-            line, section = Waiters(make_lock), Stay()
+            waiters, section = Waiters(make_lock), HeldSection()
             holder = Holder(make_lock())
-            line.join_all(range(3))
-            line.join(3, inside=section)
-            line.join_all(range(4, 8))
+            waiters.join_all(range(3))
+            waiters.join(3, inside=section)
+            waiters.join_all(range(4, 8))
             proxy.hold(direction)
-            holder.let_go().result()
+            holder.start_release().result()
             section.inside()
             if attempt % 2:
-                proxy.heal()
+                proxy.clear_faults()
             section.leave()
-            line.end()
-            proxy.heal()
+            waiters.end()
+            proxy.clear_faults()
 
             def has_no_tokens() -> bool:
                 found = list(map(token_on, valkeys))
@@ -292,7 +292,7 @@ def test_consecutive_hand_offs_leave_no_token_on_a_delayed_node(
         stop.set()
         for other in others:
             other.result()
-        nothing_left(valkeys, 2)
+        assert_no_keys_left(valkeys, 2)
 
 
 def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, valkeys: LocalNodes) -> None:
@@ -336,7 +336,7 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
     for worker in workers:
         worker.result(20)
     assert not violations
-    nothing_left(valkeys, 3)
+    assert_no_keys_left(valkeys, 3)
 
 
 def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind, valkeys, monkeypatch):
@@ -346,20 +346,20 @@ def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind,
         )
 
     monkeypatch.setattr("redbolt._waiting.wait_loop.HAND_OFF_WAIT_NS", 60 * 10**9)  # the waiter stays idle
-    line, section = Waiters(make_lock), Stay()
+    waiters, section = Waiters(make_lock), HeldSection()
     holder = Holder(make_lock())
     eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
-    line.join(0, inside=section)
+    waiters.join(0, inside=section)
     raw(valkeys[4], "SET", NAME, "a contender's", "PX", 60_000)
     raw(valkeys[3], "DEL", NAME)
     # Both refusals count as if they had arrived before the quorum's replies.
     monkeypatch.setattr("redbolt._operations.hand_off._classify_nodes", lambda *_: (0b11000, 0, 0))
 
-    holder.let_go().result()
+    holder.start_release().result()
     lease = section.inside()
     try:
         eventually(lambda: not holder.lock._lock_engine.pending(lease.value))
         assert token_on(valkeys[3]) == lease.value
     finally:
         section.leave()
-        line.end()
+        waiters.end()

@@ -22,12 +22,12 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock
 from tests.support.clients import SLACK, eventually
+from tests.support.deployments import LOCK_TYPES, NAME, Deployment
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.signals import Interrupted
-from tests.support.waiters import AnyLock, Holder, Waiters, nothing_left, token_on
-from tests.support.waiting import LOCK_TYPES, NAME, Deployment
+from tests.support.waiters import AnyLock, Holder, Waiters, assert_no_keys_left, token_on
 
 
 @contextmanager
@@ -46,16 +46,16 @@ def main_thread_interrupter() -> Iterator[Callable[[], None]]:
         signal.signal(signal.SIGUSR1, before)
 
 
-def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Waiters) -> None:
+def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, waiters: Waiters) -> None:
     """The waiter is interrupted once at the head of the queue, and once behind another waiter."""
     deployment.take()
     for ahead in (0, 1):
-        line.join_all(range(ahead))
+        waiters.join_all(range(ahead))
         lock = deployment.lock()
 
         def interrupt_when_ready(ahead: int = ahead) -> None:
-            eventually(lambda: line.size == ahead + 1)
-            line.listens()
+            eventually(lambda: waiters.size == ahead + 1)
+            waiters.wait_until_listening()
             send_interrupt()
 
         with main_thread_interrupter() as send_interrupt:
@@ -64,11 +64,11 @@ def test_an_interrupted_waiter_leaves_the_queue(deployment: Deployment, line: Wa
                 lock.acquire()
         interrupter.result()
         assert lock.lease is None
-        assert line.size == ahead
-    line.join(1)
+        assert waiters.size == ahead
+    waiters.join(1)
     deployment.free()
-    line.end()
-    assert line.served == [0, 1]
+    waiters.end()
+    assert waiters.served == [0, 1]
 
 
 @pytest.mark.parametrize("others", [0, 2])
@@ -83,15 +83,15 @@ def test_lock_is_passed_on_if_the_recipient_is_interrupted_during_the_hand_off(
                 proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make_lock)
+        waiters = Waiters(make_lock)
         holder = Holder(make_lock())
         lock = make_lock()
 
         def interrupt_when_ready() -> None:
-            eventually(lambda: line.size == 1)
-            line.join_all(range(others))
+            eventually(lambda: waiters.size == 1)
+            waiters.join_all(range(others))
             proxy.hold("down")
-            holder.let_go()
+            holder.start_release()
             eventually(lambda: token_on(valkey) != holder.token)
             send_interrupt()
 
@@ -101,12 +101,12 @@ def test_lock_is_passed_on_if_the_recipient_is_interrupted_during_the_hand_off(
                 lock.acquire()
         interrupter.result()
         assert lock.lease is None
-        proxy.heal()
+        proxy.clear_faults()
         holder.releasing.result()
-        assert line.end() == [True] * others
-        assert line.served == list(range(others))
-        assert not line.queue.is_held_in_process()
-        nothing_left([valkey])
+        assert waiters.end() == [True] * others
+        assert waiters.served == list(range(others))
+        assert not waiters.queue.is_held_in_process()
+        assert_no_keys_left([valkey])
 
 
 def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kind, valkeys, monkeypatch):
@@ -114,14 +114,14 @@ def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kin
     monkeypatch.setattr(hand_off, "Attempt", partial(hand_off.Attempt, nodes=0b01111))
     monkeypatch.setattr(hand_off, "_restore", Mock(side_effect=Interrupted))
     with Deployment("RedLock", engine_kind, list(valkeys)) as deployment:
-        lock, line = deployment.lock(timeout=60), Waiters(deployment.lock)
+        lock, waiters = deployment.lock(timeout=60), Waiters(deployment.lock)
         while lock.acquire() and token_on(valkeys[4]) != lock.lease.value:
             lock.release()
-        line.join(0)
+        waiters.join(0)
         with pytest.raises(Interrupted):
             lock.release()
-        assert line.end() == [True]
-        nothing_left(deployment.servers)
+        assert waiters.end() == [True]
+        assert_no_keys_left(deployment.servers)
 
 
 def test_waiter_that_times_out_during_a_hand_off_still_gets_the_lock(
@@ -135,22 +135,22 @@ def test_waiter_that_times_out_during_a_hand_off_still_gets_the_lock(
                 proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make_lock)
+        waiters = Waiters(make_lock)
         holder = Holder(make_lock())
         wait_timeout = 0.15 * SLACK
         started = now_ns()
-        line.join(0, blocking_timeout=wait_timeout)
-        line.join(1)
+        waiters.join(0, blocking_timeout=wait_timeout)
+        waiters.join(1)
         proxy.hold("down")
-        holder.let_go()
+        holder.start_release()
         eventually(lambda: token_on(valkey) != holder.token)
         eventually(lambda: now_ns() > started + (wait_timeout + 0.02) * 1e9)
-        assert line.threads[0].is_alive()
-        proxy.heal()
+        assert waiters.threads[0].is_alive()
+        proxy.clear_faults()
         holder.releasing.result()
-        assert line.end() == [True, True]
-        assert line.served == [0, 1]
-        nothing_left([valkey])
+        assert waiters.end() == [True, True]
+        assert waiters.served == [0, 1]
+        assert_no_keys_left([valkey])
 
 
 def test_waiter_gets_the_lock_if_the_releaser_is_interrupted_before_the_reply(
@@ -164,12 +164,12 @@ def test_waiter_gets_the_lock_if_the_releaser_is_interrupted_before_the_reply(
                 proxy.url, NAME, 10, sleep=60, engine=engine_kind, node_timeout=LONG_TIMEOUT, **options
             )
 
-        line = Waiters(make_lock)
+        waiters = Waiters(make_lock)
         lock = make_lock()
         lock.acquire()
         assert lock.lease is not None
         old = lock.lease.token
-        line.join_all(range(2))
+        waiters.join_all(range(2))
         proxy.hold("down")
 
         def interrupt_when_ready() -> None:
@@ -182,11 +182,11 @@ def test_waiter_gets_the_lock_if_the_releaser_is_interrupted_before_the_reply(
                 lock.release()
         interrupter.result()
         assert not lock.held
-        proxy.heal()
+        proxy.clear_faults()
         lock.release()
-        assert line.end() == [True, True]
-        assert line.served == [0, 1]
-        nothing_left([valkey])
+        assert waiters.end() == [True, True]
+        assert waiters.served == [0, 1]
+        assert_no_keys_left([valkey])
 
 
 def sample_points(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
@@ -208,19 +208,19 @@ def test_waiter_gets_the_lock_if_the_release_is_interrupted_at_any_instruction(
         return renewing_lock(deployment, name=name) if lease_kind == "renewed" else deployment.lock(name)
 
     def prepare(name: str) -> tuple[AnyLock, Waiters]:
-        lock, line = make_lock(name), Waiters(lambda: make_lock(name))
+        lock, waiters = make_lock(name), Waiters(lambda: make_lock(name))
         lock.acquire()
-        line.join(0)
-        return lock, line
+        waiters.join(0)
+        return lock, waiters
 
     for _ in range(2):  # Python 3.12+ traces a function only from its second call on
-        lock, line = prepare("first")
+        lock, waiters = prepare("first")
         with Interrupt() as dry_run:
             lock.release()
-        line.end()
+        waiters.end()
     for at in sample_points(dry_run.seen):
         kinds: list[type[LockNotOwned]] = []
-        lock, line = prepare("name")
+        lock, waiters = prepare("name")
         run_with_interrupt(at, lock.release)
         assert not lock.held or lock.owned(), at
         if lock.lease is not None:
@@ -231,12 +231,12 @@ def test_waiter_gets_the_lock_if_the_release_is_interrupted_at_any_instruction(
         assert kinds in ([], [LockNotOwned]), at
         assert not lock.held
         try:
-            assert line.threads[0].result(2) is True, at
+            assert waiters.threads[0].result(2) is True, at
         except TimeoutError:
             raise AssertionError(f"the one in line was forgotten: {at}") from None
-        assert line.size == 0, at
-        assert not line.queue.is_held_in_process(), at
-    nothing_left(deployment.servers)
+        assert waiters.size == 0, at
+        assert not waiters.queue.is_held_in_process(), at
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.slow
@@ -258,7 +258,7 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(
 
         def release() -> None:
             eventually(lambda: queue.waiters or over.is_set())
-            holder.let_go().result()
+            holder.start_release().result()
 
         releasing = InBackground(release)
         lock = make_lock()
@@ -289,7 +289,7 @@ def test_an_interrupt_during_a_hand_off_leaves_the_lock_usable(
         assert not queue.is_held_in_process(), at
         other = Waiters(make_lock)
         assert other.join(0, blocking_timeout=2 * SLACK).result() is True, at
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.slow
@@ -308,7 +308,7 @@ def test_random_interrupts_during_hand_offs_leave_a_consistent_state(
         "call": call,
     }
     arguments["renewed"] = lease_kind == "renewed"
-    with program("lines", "interrupted", times=250, span=span * SLACK, **arguments) as process:
+    with program("local_queues", "interrupted", times=250, span=span * SLACK, **arguments) as process:
         result = json.loads(finish(process, 60))
     assert result["wrong"] == []
     assert result["hit"] > 20

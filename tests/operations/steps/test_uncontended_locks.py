@@ -103,7 +103,7 @@ def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
         with pytest.raises(ReleaseUnconfirmed):
             caller.run_in_block(getattr(caller.api, lock_type)(proxy.url, name, node_timeout=0.2), proxy.hold)
-        proxy.heal()
+        proxy.clear_faults()
         caller.wait(expect_no_keys, valkey, name)
 
 

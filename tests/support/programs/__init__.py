@@ -18,7 +18,7 @@ from typing import Any
 from tests.support.clients import SLACK
 from tests.support.programs.failures import failure
 
-__all__ = ["expect", "finish", "main", "program", "tell"]
+__all__ = ["expect", "finish", "main", "program", "send_line"]
 
 
 def main(scenarios: Mapping[str, Any]) -> None:
@@ -70,7 +70,7 @@ def expect(process: subprocess.Popen[str], line: str) -> None:
         raise failure(f"not {line!r}, but:\n{found}{output}{errors}", process.returncode, errors)
 
 
-def tell(process: subprocess.Popen[str]) -> None:
+def send_line(process: subprocess.Popen[str]) -> None:
     """Send a line to a program that waits for one."""
     assert process.stdin is not None
     process.stdin.write("\n")
@@ -78,8 +78,8 @@ def tell(process: subprocess.Popen[str]) -> None:
 
 
 def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0, may_lose: str = "") -> str:
-    """Wait until the program ends, at most ``limit`` seconds (x SLACK). Check its exit code, and that
-    it wrote nothing to standard error. The failure is `Late` if the program has only missed time limits.
+    """Wait at most ``limit`` seconds (x SLACK) for the program to end. Check its exit code, and that it wrote
+    nothing to standard error. The failure is a `TimingFailure` if the program only timed out.
 
     Args:
         may_lose: a regular expression for the names of the locks whose loss it may log there.

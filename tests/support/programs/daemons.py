@@ -15,9 +15,9 @@ from redbolt._engine import engine_for
 from redbolt.node import as_node
 from tests.support.clients import SLACK, eventually, raw, thread_count
 from tests.support.programs import main
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
-MOST = 1024
+MAX_FD = 1024
 
 
 def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, An
     eventually(lambda: lease.renewal.renewed >= 1)
     with redbolt.Lock(url, "fixed", 10, engine=engine_kind):
         pass
-    os.closerange(3, MOST)
+    os.closerange(3, MAX_FD)
     pairs = [os.pipe() for _ in range(at_once)]
     renewed = lease.renewal.renewed
     eventually(lambda: lease.renewal.renewed > renewed or not lock.held)
@@ -38,15 +38,15 @@ def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, An
     files = [end for pair in pairs for end in pair]
     before = {fd: os.fstat(fd).st_ino for fd in files}
     renewed = lease.renewal.renewed
-    used = time.process_time()
+    cpu_time = time.process_time()
     eventually(lambda: lease.renewal.renewed >= renewed + 3 or not lock.held, 10)
-    used = time.process_time() - used
+    cpu_time = time.process_time() - cpu_time
     for number in range(3):
         with redbolt.Lock(url, f"another {number}", 10, engine=engine_kind):
             pass
     held = lock.held
     if held:
-        with check_of_time(redbolt.LockLost):
+        with timing_check(redbolt.LockLost):
             lock.release()
     for _, writer in pairs:
         os.set_blocking(writer, False)
@@ -55,7 +55,7 @@ def closed_descriptors(url: str, engine_kind: str, at_once: int) -> dict[str, An
         os.write(writer, b"mine")
     return {
         "held": held,
-        "used": used,
+        "used": cpu_time,
         "intact": {fd: os.fstat(fd).st_ino for fd in files} == before,
         "read": sorted({os.read(reader, 100).decode() for reader, _ in pairs}),
     }
@@ -80,18 +80,18 @@ def no_threads(url: str, engine_kind: str, lock_type: str, renew: bool) -> dict[
     os.setresuid(54321, 54321, 54321)
     lock = make("name", 5, renew=renew)
     try:
-        told = repr(lock.acquire(blocking=False))
+        outcome = repr(lock.acquire(blocking=False))
     except RuntimeError as error:
-        told = f"RuntimeError: {error}"
-    there = raw(url, "EXISTS", "name")
-    if told == "True":
+        outcome = f"RuntimeError: {error}"
+    key_exists = raw(url, "EXISTS", "name")
+    if outcome == "True":
         lock.release()
-    return {"told": told, "there": there, "left": raw(url, "EXISTS", "name")}
+    return {"told": outcome, "there": key_exists, "left": raw(url, "EXISTS", "name")}
 
 
 def forks(url: str, engine_kind: str) -> list[str]:
     """Python's warnings about a fork after a renewed lock was released, and after `redbolt.close`."""
-    told = []
+    messages = []
     for closes in (False, True):
         lock = redbolt.Lock(url, "name", engine=engine_kind)
         assert lock.acquire()
@@ -105,9 +105,9 @@ def forks(url: str, engine_kind: str) -> list[str]:
             if not child:
                 os._exit(0)
             os.waitpid(child, 0)
-        told += [str(one.message) for one in seen]
-        told += [f"{thread_count()} threads"] if thread_count() > 1 else []
-    return told
+        messages += [str(warning.message) for warning in seen]
+        messages += [f"{thread_count()} threads"] if thread_count() > 1 else []
+    return messages
 
 
 if __name__ == "__main__":

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
-# By name, because some programs must start before redbolt is imported.
-TIME_LIMITS = {
-    "Late",
+# The errors are listed by name, because some programs must start before redbolt is imported.
+TIMEOUT_ERRORS = {
+    "TimingFailure",
     "TimeoutError",
     "Empty",
     "TimeoutExpired",
@@ -16,7 +16,7 @@ TIME_LIMITS = {
     "NodesUnavailable",
     "ReleaseUnconfirmed",
 }
-FAILED_CHECKS = {"AssertionError", "Failed"}
+ASSERTION_ERRORS = {"AssertionError", "Failed"}
 
 HEADER = "Traceback (most recent call last):\n"
 CAUSE = "The above exception was the direct cause of the following exception:"
@@ -33,22 +33,22 @@ def _error_of(traceback: str) -> str:
     return found[0].rpartition(".")[2] if found else ""
 
 
-def is_only_late(errors: str) -> bool:
-    """Whether all tracebacks in ``errors``, also those of threads and children, report time limits."""
+def has_only_timeouts(errors: str) -> bool:
+    """Whether all tracebacks in ``errors``, including those of threads and children, report timeouts."""
     tracebacks = errors.split(HEADER)[1:]
     names = [_error_of(traceback) for traceback in tracebacks]
     uncaught = set()
-    for place, traceback in enumerate(tracebacks):
+    for index, traceback in enumerate(tracebacks):
         link = traceback.rstrip().rpartition("\n")[2]
-        if link == CAUSE and names[place + 1 : place + 2] == ["Late"]:
-            continue  # the check of time itself
-        if link not in (CAUSE, CONTEXT) or names[place] in FAILED_CHECKS:
-            uncaught.add(names[place])
+        if link == CAUSE and names[index + 1 : index + 2] == ["TimingFailure"]:
+            continue  # the assertion that the timing check wraps
+        if link not in (CAUSE, CONTEXT) or names[index] in ASSERTION_ERRORS:
+            uncaught.add(names[index])
 
     uncaught.discard(ChildFailed.__name__)
-    return bool(uncaught) and uncaught <= TIME_LIMITS
+    return bool(uncaught) and uncaught <= TIMEOUT_ERRORS
 
 
 def failure(message: str, code: int, errors: str) -> AssertionError:
-    """The error for a program with this exit code and standard error. A crash is never `Late`."""
-    return Late(message) if code >= 0 and is_only_late(errors) else AssertionError(message)
+    """The error for a program with this exit code and standard error. A crash is never `TimingFailure`."""
+    return TimingFailure(message) if code >= 0 and has_only_timeouts(errors) else AssertionError(message)

@@ -12,13 +12,13 @@ from pathlib import Path
 import redbolt
 from redbolt import LockError
 from redbolt._pure.pool import _pools
-from tests.support.actors import WAYS, Actors
+from tests.support.actors import APIS, Actors
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
-from tests.support.programs.leaks import forgotten
+from tests.support.programs.leaks import all_engines_freed
 
 CYCLES = 10
-_OURS = [tracemalloc.Filter(True, f"{Path(redbolt.__file__).parent}/*")]
+_LIBRARY_FILTER = [tracemalloc.Filter(True, f"{Path(redbolt.__file__).parent}/*")]
 
 
 class _Heap(ctypes.Structure):
@@ -33,22 +33,22 @@ class _Heap(ctypes.Structure):
     ]  # fmt: skip
 
 
-def allocated() -> int:
+def heap_bytes() -> int:
     """Bytes of heap memory that C code has allocated; 0 if the system does not report it."""
     with contextlib.suppress(AttributeError):
-        look = ctypes.CDLL(None).mallinfo2
-        look.restype = _Heap
-        heap = look()
+        mallinfo2 = ctypes.CDLL(None).mallinfo2
+        mallinfo2.restype = _Heap
+        heap = mallinfo2()
         return int(heap.uordblks + heap.hblkhd)
     return 0
 
 
-def use(urls: list[str], actors: Actors, limit: float) -> int:
+def use(urls: list[str], actors: Actors, node_timeout: float) -> int:
     """Acquire and release locks, some of them renewed. Returns how often that succeeded."""
-    good = 0
+    successes = 0
     for number in range(CYCLES):
         lock = actors.lock_on(
-            urls, f"name {number % 4}", 10, blocking=False, node_timeout=limit, renew=number % 3 == 0
+            urls, f"name {number % 4}", 10, blocking=False, node_timeout=node_timeout, renew=number % 3 == 0
         )
         with contextlib.suppress(LockError):
             if lock.acquire():
@@ -56,14 +56,14 @@ def use(urls: list[str], actors: Actors, limit: float) -> int:
                     lock.extend(5)
                 finally:
                     lock.release()
-                good += 1
-    return good
+                successes += 1
+    return successes
 
 
-def is_forgotten() -> bool:
+def are_engines_freed() -> bool:
     """Close all engines. Returns whether no references to an engine remain."""
     redbolt.close()
-    return forgotten() and not list(_pools)
+    return all_engines_freed() and not list(_pools)
 
 
 def measure() -> dict[str, int]:
@@ -71,9 +71,10 @@ def measure() -> dict[str, int]:
         "descriptors": fd_count(),
         "threads": thread_count(),
         "objects": sum(
-            one.size for one in tracemalloc.take_snapshot().filter_traces(_OURS).statistics("filename")
+            statistic.size
+            for statistic in tracemalloc.take_snapshot().filter_traces(_LIBRARY_FILTER).statistics("filename")
         ),
-        "heap": allocated(),
+        "heap": heap_bytes(),
     }
 
 
@@ -84,26 +85,28 @@ def rounds(urls: list[str], engine_kind: str) -> None:
     first: dict[str, int] = {}
     tracemalloc.start()
 
-    def settled() -> dict[str, int] | None:
-        """The current figures, or None while more descriptors or threads exist than after the first cycle."""
+    def usage_at_baseline() -> dict[str, int] | None:
+        """The resource usage, or None while there are more descriptors or threads than after the
+        first cycle.
+        """
         now = measure()
-        is_more = any(now[what] > first.get(what, now[what]) for what in ("descriptors", "threads"))
-        return None if is_more else now
+        has_grown = any(now[what] > first.get(what, now[what]) for what in ("descriptors", "threads"))
+        return None if has_grown else now
 
-    def is_well() -> bool:
-        return all(use(urls, actors, 0.5 * SLACK) == CYCLES for actors in both)
+    def is_healthy() -> bool:
+        return all(use(urls, actors, 0.5 * SLACK) == CYCLES for actors in all_actors)
 
     while sys.stdin.readline():
-        both = [Actors(way, engine_kind) for way in WAYS]
-        for actors in both:
+        all_actors = [Actors(api, engine_kind) for api in APIS]
+        for actors in all_actors:
             use(urls, actors, 0.02 * SLACK)
         print("used", flush=True)
         sys.stdin.readline()
-        eventually(is_well, 10)
-        for actors in both:
+        eventually(is_healthy, 10)
+        for actors in all_actors:
             actors.close()
-        eventually(is_forgotten, 5, "no engine is left")
-        left = eventually(settled, 5, "all is closed")
+        eventually(are_engines_freed, 5, "no engine is left")
+        left = eventually(usage_at_baseline, 5, "all is closed")
         first = first or left or {}
         print(json.dumps(left), flush=True)
 

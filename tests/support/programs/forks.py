@@ -19,9 +19,9 @@ from redbolt._base.clock import now_ns
 from tests.support.clients import SLACK, raw
 from tests.support.programs import main
 from tests.support.programs.failures import ChildFailed
-from tests.support.programs.holding import check_held
-from tests.support.programs.places import lock_on
-from tests.support.time_checks import Late, check_of_time
+from tests.support.programs.lease_checks import check_held
+from tests.support.programs.lock_factories import lock_on
+from tests.support.timing_checks import TimingFailure, timing_check
 
 
 def fork(
@@ -48,13 +48,13 @@ def fork(
 
 
 def check_exit(code: int | None) -> None:
-    """Fail unless a child has exited with code 0. The code of one that a signal has killed is negative."""
+    """Fail unless a child has exited with code 0. The code is negative if a signal killed the child."""
     if code == 1:
         raise ChildFailed
     assert code == 0, code
 
 
-def result(child: tuple[int, int], may_hang: bool = False) -> Any:
+def child_result(child: tuple[int, int], may_hang: bool = False) -> Any:
     """The result that the child sent. Fails unless the child exited with code 0.
 
     Args:
@@ -67,7 +67,7 @@ def result(child: tuple[int, int], may_hang: bool = False) -> Any:
     os.close(read)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     if may_hang and code == -signal.SIGALRM:
-        raise Late("the child hangs")
+        raise TimingFailure("the child hangs")
     check_exit(code)
     return json.loads(data)
 
@@ -79,20 +79,20 @@ def while_holding(urls: list[str], engine_kind: str, thread_local: bool) -> None
     assert lock.owned()
     for url in urls:
         raw(url, "CONFIG", "RESETSTAT")
-    connections = [clients(url) for url in urls]
+    connections = [client_addresses(url) for url in urls]
 
     def child() -> bool:
         assert not lock.held
         assert lock.left() == 0.0
         assert not lock.owned()
-        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+        for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             try:
-                verb()
+                operation()
             except LockNotOwned as error:
-                told = type(error), "parent" in str(error)
+                outcome = type(error), "parent" in str(error)
             else:
                 raise AssertionError("the child may do this")
-            assert told == (LockNotOwned, True)
+            assert outcome == (LockNotOwned, True)
         for url in urls:
             commands = raw(url, "INFO", "commandstats")
             assert not {
@@ -105,12 +105,12 @@ def while_holding(urls: list[str], engine_kind: str, thread_local: bool) -> None
             own.extend(1)
         return True
 
-    assert result(fork(child)) is True
+    assert child_result(fork(child)) is True
     assert lock.held
     assert lock.owned()
     assert lock.extend(1)
     for url, before in zip(urls, connections, strict=True):
-        assert before <= clients(url)  # the parent's connection is unchanged and still works
+        assert before <= client_addresses(url)  # the parent's connection is unchanged and still works
     lock.release()
     assert lock.acquire(blocking=False)
     lock.release()
@@ -118,8 +118,8 @@ def while_holding(urls: list[str], engine_kind: str, thread_local: bool) -> None
 
 def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> None:
     """Parent and child each hold a renewed lock for several leases."""
-    mine = lock_on(urls, engine_kind, "parent", timeout, renew=True)
-    mine.acquire()
+    parent_lock = lock_on(urls, engine_kind, "parent", timeout, renew=True)
+    parent_lock.acquire()
     time.sleep(timeout)  # the lease was renewed, so the watchdog runs
 
     def child() -> bool:
@@ -127,19 +127,19 @@ def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> Non
         lock.acquire()
         time.sleep(3 * timeout)
         check_held(lock.lease)
-        with check_of_time(LockLost):
+        with timing_check(LockLost):
             assert lock.owned()
             lock.release()
         return True
 
-    assert result(fork(child)) is True
-    check_held(mine.lease)
-    with check_of_time(LockLost):
-        assert mine.owned()
-        mine.release()
+    assert child_result(fork(child)) is True
+    check_held(parent_lock.lease)
+    with timing_check(LockLost):
+        assert parent_lock.owned()
+        parent_lock.release()
 
 
-def clients(url: str) -> set[str]:
+def client_addresses(url: str) -> set[str]:
     """The addresses of all connections except the one that runs CLIENT LIST."""
     clients = raw(url, "CLIENT", "LIST")
     text = clients.decode() if isinstance(clients, bytes) else str(clients)
@@ -161,12 +161,12 @@ def then_take_over(urls: list[str], engine_kind: str) -> None:
     token = lock.lease.token.decode()
     assert not select.select([started[1]], [], [], 0.05)[0]  # the child waits
     lock.release()
-    assert result(started) != token
+    assert child_result(started) != token
     with lock:
         pass
 
 
-def twice(urls: list[str], engine_kind: str) -> None:
+def with_grandchild(urls: list[str], engine_kind: str) -> None:
     """A grandchild does not own the locks of its parent or grandparent."""
     lock = lock_on(urls, engine_kind)
     lock.acquire()
@@ -179,12 +179,12 @@ def twice(urls: list[str], engine_kind: str) -> None:
     def child() -> bool:
         own = lock_on(urls, engine_kind, "child")
         own.acquire()
-        assert result(fork(grandchild))
+        assert child_result(fork(grandchild))
         assert own.owned()
         own.release()
         return True
 
-    assert result(fork(child))
+    assert child_result(fork(child))
     assert lock.owned()
     lock.release()
 
@@ -192,21 +192,21 @@ def twice(urls: list[str], engine_kind: str) -> None:
 def tokens(urls: list[str], engine_kind: str, children: int) -> None:
     """Random bytes that were read before a fork are used by one process only, so no two tokens are equal."""
 
-    def draw(name: str) -> list[str]:
-        drawn = []
+    def collect_tokens(name: str) -> list[str]:
+        collected = []
         for i in range(20):
             with lock_on(urls, engine_kind, f"{name} {i}") as lock:
                 assert lock.lease is not None
-                drawn.append(lock.lease.token.decode())
-        return drawn
+                collected.append(lock.lease.token.decode())
+        return collected
 
     with lock_on(urls, engine_kind, "first"):
         pass
-    started = [fork(functools.partial(draw, f"child {i}")) for i in range(children)]
-    everything = draw("parent")
+    started = [fork(functools.partial(collect_tokens, f"child {i}")) for i in range(children)]
+    all_tokens = collect_tokens("parent")
     for child in started:
-        everything += result(child)
-    assert len(set(everything)) == len(everything) == 20 * (children + 1)
+        all_tokens += child_result(child)
+    assert len(set(all_tokens)) == len(all_tokens) == 20 * (children + 1)
 
 
 def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
@@ -215,7 +215,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     """
     parent = os.getpid()
     children: list[int] = []
-    born: list[int] = []
+    forked_at_ns: list[int] = []
 
     def handler(number: int, frame: object) -> None:
         with warnings.catch_warnings():
@@ -224,7 +224,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
                 children.append(pid)
                 print("forked", flush=True)
             else:
-                born.append(now_ns())
+                forked_at_ns.append(now_ns())
                 faulthandler.dump_traceback_later(5 * SLACK, exit=True)
 
     lock = lock_on(urls, engine_kind, sleep=0.3, node_timeout=5)
@@ -240,15 +240,15 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
         if os.getpid() == parent:
             raise
         if waiting:
-            raise Late("the signal came during a request") from error
+            raise TimingFailure("the signal came during a request") from error
         os._exit(0)  # the request belongs to the parent
     assert lock.held
     assert lock.owned()
     assert lock.lease is not None
-    own = lock.lease.started_ns > max(born, default=0)
+    own = lock.lease.started_ns > max(forked_at_ns, default=0)
     lock.release()
     if os.getpid() != parent:
-        # Unlike os._exit, this lets the watchdog give up the child's place in the queue on the server.
+        # Unlike os._exit, this lets the watchdog remove the child's entry from the server-side queue.
         sys.exit(0 if own else 1)  # the child may have acquired it later, with its own request
     (pid,) = children
     check_exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))

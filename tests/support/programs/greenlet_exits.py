@@ -15,13 +15,14 @@ from typing import Any
 
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
-from tests.support.programs.greenlets import own_client
+from tests.support.programs.greenlets import custom_client
 
 
 class SlowToFinalize:
     """Stands for the objects of a large application. The test wakes the threads while it is finalized.
 
-    It writes what has become of the threads with these CPU clocks: not every end of one is a crash.
+    The finalizer prints the state of the threads with these CPU clocks, because a thread can be terminated
+    without crashing the process.
     """
 
     def __init__(self, usleep: Any, clocks: list[int]) -> None:
@@ -50,8 +51,8 @@ def threads_in_hubs() -> list[int]:
     return [time.pthread_getcpuclockid(thread) for thread, frame in frames.items() if is_hub(frame)]
 
 
-def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
-    """Hold a lock until a line comes, and exit as soon as so many threads wait in their hubs."""
+def exit_while_holding(url: str, hubs: int, closes: bool, custom_connect: bool = False) -> None:
+    """Hold a lock until an input line arrives, and exit as soon as ``hubs`` threads wait in their hubs."""
     # This runs after the library's exit handlers. A thread that has left its hub by then can end safely.
     clocks: list[int] = []
     assert "redbolt" not in sys.modules
@@ -61,7 +62,9 @@ def leaves(url: str, hubs: int, closes: bool, dials: bool = False) -> None:
     # `time.sleep` is patched, and Python 3.15 refuses to wait for a lock during finalization.
     usleep = ctypes.CDLL(None).usleep
     options = {} if url.startswith(("postgresql", "mysql")) else {"renew": True}
-    lock = redbolt.connect(own_client(url) if dials else url).lock("invoice", 3 * SLACK, **options)
+    lock = redbolt.connect(custom_client(url) if custom_connect else url).lock(
+        "invoice", 3 * SLACK, **options
+    )
     assert lock.acquire()
     print("holding", flush=True)
     select.select([sys.stdin], [], [])
@@ -91,7 +94,7 @@ def short_programs(url: str, runs: int) -> list[int] | None:
 
 
 def locks_in_last_handler(url: str) -> None:
-    """The handler that runs last needs the background threads, since its lease outlasts its first length."""
+    """Hold a lock in the last atexit handler for longer than its TTL, which needs the background threads."""
 
     def handler() -> None:
         with redbolt.Lock(url, "invoice", 2 * SLACK, renew=True) as lock:
@@ -107,7 +110,7 @@ def locks_in_last_handler(url: str) -> None:
         eventually(threads_in_hubs)
 
 
-def leaves_beside_stuck_thread() -> None:
+def exit_with_stuck_thread() -> None:
     """Exit while a greenlet of a background thread is blocked in C. Write the delay, in seconds."""
     from redbolt._base.background import BackgroundThread, real_lock, start_helper_thread
 
@@ -133,6 +136,6 @@ if __name__ == "__main__":
     main(
         {
             each.__name__: each
-            for each in (leaves, short_programs, locks_in_last_handler, leaves_beside_stuck_thread)
+            for each in (exit_while_holding, short_programs, locks_in_last_handler, exit_with_stuck_thread)
         }
     )

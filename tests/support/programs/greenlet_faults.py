@@ -39,7 +39,7 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
         print("holding", flush=True)
         if not is_blocked:
             select.select([sys.stdin], [], [])
-        sys.stdin.readline()  # neither library patches it
+        sys.stdin.readline()  # neither gevent nor eventlet patches this call
         is_over = True
         for worker in workers:
             worker.result()
@@ -61,7 +61,7 @@ def starts_from_background() -> bool:
 
 
 def wakes_without_switching() -> bool:
-    """Whether other greenlets stand still while a pipe is used."""
+    """Whether using a wake-up pipe avoids switching to other greenlets."""
     pipe, has_run = Pipe(), threading.Event()
     pipe.open()
     ForegroundThread(has_run.set, "other").start()

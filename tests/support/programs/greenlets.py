@@ -21,13 +21,13 @@ from redis.exceptions import LockError
 from tests.support.clients import Client, eventually
 from tests.support.programs import main
 from tests.support.resp import OK
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
-FIRST: Final = "first"
-"""Threads are patched before anything else is imported; see `before_all`."""
-IMPORTED: Final = "imported"
+PATCH_FIRST: Final = "first"
+"""Threads are patched before anything else is imported; see `patch_first_flags`."""
+PATCH_AFTER_IMPORT: Final = "imported"
 """Threads are patched after redbolt was imported."""
-MADE: Final = "made"
+PATCH_AFTER_LOCKS: Final = "made"
 """Threads are patched after locks were created."""
 
 PATCHES = {
@@ -36,7 +36,7 @@ PATCHES = {
 }
 
 
-def before_all(library: str) -> tuple[str, str]:
+def patch_first_flags(library: str) -> tuple[str, str]:
     """Interpreter flags that patch threads before this program runs."""
     start = "import runpy, sys; del sys.argv[1]; runpy.run_module(sys.argv.pop(1), run_name='__main__')"
     return "-c", f"{PATCHES[library]}; {start}"
@@ -48,12 +48,12 @@ class Greenlets:
     def __init__(self, library: str, when: str) -> None:
         self.library = library
         self.when = when
-        if when != FIRST:
+        if when != PATCH_FIRST:
             assert "redbolt" not in sys.modules
             importlib.import_module("redbolt")
-        self.now(IMPORTED)
+        self.patch_if_due(PATCH_AFTER_IMPORT)
 
-    def now(self, moment: str) -> None:
+    def patch_if_due(self, moment: str) -> None:
         """Patch threads if ``when`` is this moment."""
         if self.when == moment:
             with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):
@@ -78,62 +78,66 @@ class Value:
     """An object that a weak reference can observe."""
 
 
-def values(library: str, when: str) -> dict[str, bool]:
+def thread_locals(library: str, when: str) -> dict[str, bool]:
     """Which greenlets and threads get their own value from a `ThreadLocal`, and how long the value lives."""
     greenlets = Greenlets(library, when)
     from redbolt._base import process as _process
     from redbolt._holders.callers import calling_thread
 
     local = _process.ThreadLocal(Value)
-    mine, owner = local.get(), calling_thread().owner
-    greenlets.now(MADE)
-    ends: list[weakref.ref[Value]] = []
+    main_value, owner = local.get(), calling_thread().owner
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
+    references: list[weakref.ref[Value]] = []
 
-    def look() -> tuple[bool, int, int]:
+    def read_local() -> tuple[bool, int, int]:
         value = local.get()
-        ends.append(weakref.ref(value))
+        references.append(weakref.ref(value))
         number = calling_thread().owner
         time.sleep(0.01)  # the other greenlets run meanwhile
-        return local.get() is value and value is not mine, id(value), calling_thread().owner * (number > 0)
+        return (
+            local.get() is value and value is not main_value,
+            id(value),
+            calling_thread().owner * (number > 0),
+        )
 
-    started = [greenlets.spawn(look) for _ in range(3)]
+    started = [greenlets.spawn(read_local) for _ in range(3)]
     seen = [greenlets.wait(greenlet) for greenlet in started]
     del started
-    seen.append(greenlets.in_thread(look))
+    seen.append(greenlets.in_thread(read_local))
     time.sleep(0.01)
     gc.collect()
     return {
         "patched": _process.patched_by() == library,
-        "the caller keeps its own": local.get() is mine and calling_thread().owner == owner,
+        "the caller keeps its own": local.get() is main_value and calling_thread().owner == owner,
         "each has its own": all(own for own, _, _ in seen) and len({value for _, value, _ in seen[:3]}) == 3,
         "owners differ": len({owner, *[number for _, _, number in seen]}) == 5,
-        "they end with greenlets": not any(end() for end in ends[:3]),
+        "they end with greenlets": not any(reference() for reference in references[:3]),
     }
 
 
-def choice(library: str, when: str) -> dict[str, str]:
+def engine_choice(library: str, when: str) -> dict[str, str]:
     """The engine that is chosen, and the error when the native engine is forced."""
     greenlets = Greenlets(library, when)
     import redbolt
 
     url = "redis://localhost"
     before = redbolt.Lock(url, "name")
-    was = redbolt.engine(before).name
-    greenlets.now(MADE)
+    engine_before = redbolt.engine(before).name
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
     refused = {}
-    for way in ("engine()", "engine=", "REDBOLT_ENGINE"):
+    for source in ("engine()", "engine=", "REDBOLT_ENGINE"):
         try:
-            if way == "REDBOLT_ENGINE":
-                os.environ[way] = "native"
-            if way == "engine()":
+            if source == "REDBOLT_ENGINE":
+                os.environ[source] = "native"
+            if source == "engine()":
                 redbolt.engine(kind="native")
             else:
-                redbolt.Lock(url, "name", engine="native" if way == "engine=" else None)
+                redbolt.Lock(url, "name", engine="native" if source == "engine=" else None)
         except ValueError as error:
-            refused[way] = str(error)
+            refused[source] = str(error)
     del os.environ["REDBOLT_ENGINE"]
     return {
-        "before": was,
+        "before": engine_before,
         "default": str(redbolt.engine()),
         "older lock": str(redbolt.engine(before)),
         "new lock": str(redbolt.engine(redbolt.Lock(url, "name"))),
@@ -141,7 +145,7 @@ def choice(library: str, when: str) -> dict[str, str]:
     }
 
 
-def locks(urls: list[str], **settings: Any) -> dict[str, Callable[[], Any]]:
+def lock_factories(urls: list[str], **settings: Any) -> dict[str, Callable[[], Any]]:
     """Functions that create a lock, one for each API class for threads."""
     import redbolt
 
@@ -152,34 +156,34 @@ def locks(urls: list[str], **settings: Any) -> dict[str, Callable[[], Any]]:
     }
 
 
-def take_turns(greenlets: Greenlets, first: Any, second: Any) -> list[str]:
+def contend(greenlets: Greenlets, first: Any, second: Any) -> list[str]:
     """Hold ``first``, wait for ``second`` and run a third greenlet. Returns what happened, in order."""
-    said: list[str] = []
+    events: list[str] = []
 
     def hold() -> None:
         with first:
-            said.append("held")
-            while said.count("ran") < 5:
+            events.append("held")
+            while events.count("ran") < 5:
                 time.sleep(0.001)
-            said.append("released")
+            events.append("released")
 
     def wait() -> None:
-        while not said:
+        while not events:
             time.sleep(0.001)
-        said.append("waits")
+        events.append("waits")
         with second:
-            said.append("held")
+            events.append("held")
 
     def run() -> None:
-        while "waits" not in said:
+        while "waits" not in events:
             time.sleep(0.001)
         for _ in range(5):
-            said.append("ran")
+            events.append("ran")
             time.sleep(0.001)
 
     for greenlet in [greenlets.spawn(each) for each in (hold, wait, run)]:
         greenlets.wait(greenlet)
-    return said
+    return events
 
 
 def waits(library: str, when: str, urls: list[str], forced: str | None) -> dict[str, str]:
@@ -187,36 +191,36 @@ def waits(library: str, when: str, urls: list[str], forced: str | None) -> dict[
     waits.
     """
     greenlets = Greenlets(library, when)
-    told = {}
+    results = {}
     for timeout in (None, 5.0):
-        makers = locks(urls, timeout=timeout, engine=forced)
-        made = {name: maker() for name, maker in makers.items()}
-        if when == MADE and timeout is None:
-            for lock in made.values():
+        factories = lock_factories(urls, timeout=timeout, engine=forced)
+        locks = {name: factory() for name, factory in factories.items()}
+        if when == PATCH_AFTER_LOCKS and timeout is None:
+            for lock in locks.values():
                 with lock:
                     pass  # opens connections
-            greenlets.now(MADE)
-        for name, shared in made.items():
-            for other in (shared, makers[name]()):
-                said = take_turns(greenlets, shared, other)
-                told[f"{name}, {timeout}, {'one object' if other is shared else 'two'}"] = " ".join(said)
-    return told
+            greenlets.patch_if_due(PATCH_AFTER_LOCKS)
+        for name, shared in locks.items():
+            for other in (shared, factories[name]()):
+                events = contend(greenlets, shared, other)
+                results[f"{name}, {timeout}, {'one object' if other is shared else 'two'}"] = " ".join(events)
+    return results
 
 
 def releases(library: str, urls: list[str]) -> dict[str, bool]:
     """Release locks that were acquired before threads were patched, while the servers are paused. Returns
     whether other greenlets run meanwhile.
     """
-    greenlets = Greenlets(library, MADE)
+    greenlets = Greenlets(library, PATCH_AFTER_LOCKS)
     from redbolt import Node
 
     clients = [Client(cast(Any, Node.from_url(url))) for url in urls]
-    made = {name: maker() for name, maker in locks(urls, timeout=30.0).items()}
-    for lock in made.values():
+    locks = {name: factory() for name, factory in lock_factories(urls, timeout=30.0).items()}
+    for lock in locks.values():
         assert lock.acquire()
-    greenlets.now(MADE)
-    told = {}
-    for name, lock in made.items():
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
+    results = {}
+    for name, lock in locks.items():
         steps: list[int] = []
 
         def count(steps: list[int] = steps) -> None:
@@ -229,16 +233,16 @@ def releases(library: str, urls: list[str]) -> dict[str, bool]:
         counter = greenlets.spawn(count)
         with contextlib.suppress(LockError):  # a RedLock waits for less than the pause
             lock.release()
-        told[name] = len(steps) == 10
+        results[name] = len(steps) == 10
         greenlets.wait(counter)
         for client in clients:
             assert client.ask("CLIENT", "UNPAUSE") == OK
-    return told
+    return results
 
 
-def older(library: str, url: str, cluster_url: str) -> list[bool]:
+def created_before_patch(library: str, url: str, cluster_url: str) -> list[bool]:
     """Use an asyncio lock, a redis-py compatible lock and cluster locks that predate the patch."""
-    greenlets = Greenlets(library, MADE)
+    greenlets = Greenlets(library, PATCH_AFTER_LOCKS)
     import asyncio
 
     from redis import Redis
@@ -246,19 +250,19 @@ def older(library: str, url: str, cluster_url: str) -> list[bool]:
     import redbolt.asyncio
     from redbolt.compat.redis_py import Lock
 
-    made: list[Any] = [redbolt.Lock(cluster_url, name) for name in "abc"]  # on different primaries
-    made.append(Lock(Redis.from_url(url), "compatible"))
-    of_task = redbolt.asyncio.Lock(url, "task")
+    locks: list[Any] = [redbolt.Lock(cluster_url, name) for name in "abc"]  # on different primaries
+    locks.append(Lock(Redis.from_url(url), "compatible"))
+    task_lock = redbolt.asyncio.Lock(url, "task")
 
     async def cycle() -> bool:
-        async with of_task:
-            return await of_task.owned()
+        async with task_lock:
+            return await task_lock.owned()
 
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         owned = [loop.run_until_complete(cycle())]
-        greenlets.now(MADE)
+        greenlets.patch_if_due(PATCH_AFTER_LOCKS)
         owned.append(loop.run_until_complete(cycle()))
-        for lock in made:
+        for lock in locks:
             with lock:
                 owned.append(lock.owned())
         return owned
@@ -269,49 +273,52 @@ def losses(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     greenlets = Greenlets(library, when)
     from redbolt import Node
 
-    told = {}
+    results = {}
     clients = [Client(cast(Any, Node.from_url(url))) for url in urls]
     calls: list[str] = []
-    makers = locks(urls, timeout=0.6, renew=True, on_lost=lambda lease, reason: calls.append(reason))
-    made = {name: maker() for name, maker in makers.items()}
-    greenlets.now(MADE)
-    for name, lock in made.items():
+    factories = lock_factories(
+        urls, timeout=0.6, renew=True, on_lost=lambda lease, reason: calls.append(reason)
+    )
+    locks = {name: factory() for name, factory in factories.items()}
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
+    for name, lock in locks.items():
         calls.clear()
-        rival = makers[name]()
+        contender = factories[name]()
 
-        def hold(lock: Any = lock, rival: Any = rival) -> list[Any]:
+        def hold(lock: Any = lock, contender: Any = contender) -> list[Any]:
             assert lock.acquire()
             renewal = lock.lease.renewal
             eventually(lambda: renewal.renewed >= 4)  # longer than a lease
-            tried = greenlets.wait(greenlets.spawn(rival.acquire, None, False))
-            assert not (tried and lock.held)
-            with check_of_time():
-                assert not tried
+            contender_acquired = greenlets.wait(greenlets.spawn(contender.acquire, None, False))
+            assert not (contender_acquired and lock.held)
+            with timing_check():
+                assert not contender_acquired
             waiter = greenlets.spawn(lock.lost.wait, 30)
             time.sleep(0.01)
             for client in clients:
                 assert client.ask("FLUSHALL") == OK
-            heard = greenlets.wait(waiter)
+            was_notified = greenlets.wait(waiter)
             eventually(lambda: calls)
-            return [tried, heard, lock.held, len(calls)]
+            return [contender_acquired, was_notified, lock.held, len(calls)]
 
-        told[name] = greenlets.wait(greenlets.spawn(hold))
-    return told
+        results[name] = greenlets.wait(greenlets.spawn(hold))
+    return results
 
 
-def own_client(url: str) -> Any:
+def custom_client(url: str) -> Any:
     import redis
 
-    class Own(redis.Connection):
+    class CustomConnection(redis.Connection):
         def _connect(self) -> Any:
             return super()._connect()
 
-    return redis.Redis(connection_pool=redis.ConnectionPool.from_url(url, connection_class=Own))
+    return redis.Redis(connection_pool=redis.ConnectionPool.from_url(url, connection_class=CustomConnection))
 
 
-def stands_still(library: str, when: str, url: str, cuts: bool, dials: bool) -> list[Any]:
-    """All greenlets stand still for two leases, in a forked child too. With ``cuts``, the server hangs up on
-    the renewing connection meanwhile. With ``dials``, only the client's own class can connect. Returns
+def blocked_hub(library: str, when: str, url: str, disconnects: bool, custom_connect: bool) -> list[Any]:
+    """Block all greenlets for two leases, in a forked child too. With ``disconnects``, the server closes the
+    renewal
+    connection meanwhile. With ``custom_connect``, only the client's own connection class can connect. Return
     whether the lock was kept, and the number of new threads.
     """
     greenlets = Greenlets(library, when)
@@ -319,10 +326,10 @@ def stands_still(library: str, when: str, url: str, cuts: bool, dials: bool) -> 
     from redbolt._base.greenlets import original
 
     block = original("time", "sleep")
-    killer = Client(cast(Any, redbolt.Node.from_url(url))) if cuts else None
+    killer = Client(cast(Any, redbolt.Node.from_url(url))) if disconnects else None
     options = {"renew": True} if url.startswith("redis") else {}
 
-    servers = redbolt.connect(own_client(url) if dials else url)
+    servers = redbolt.connect(custom_client(url) if custom_connect else url)
 
     def hold(name: str) -> bool:
         with servers.lock(name, 3, **options) as lock:
@@ -335,14 +342,17 @@ def stands_still(library: str, when: str, url: str, cuts: bool, dials: bool) -> 
     threads = len(os.listdir("/proc/self/task"))
     with servers.lock("first"):
         pass
-    if not cuts and (child := os.fork()) == 0:
+    if not disconnects and (child := os.fork()) == 0:
         os._exit(0 if hold("child") else 1)
     is_kept = greenlets.wait(greenlets.spawn(hold, "parent"))
-    return [is_kept and (cuts or os.waitpid(child, 0)[1] == 0), len(os.listdir("/proc/self/task")) - threads]
+    return [
+        is_kept and (disconnects or os.waitpid(child, 0)[1] == 0),
+        len(os.listdir("/proc/self/task")) - threads,
+    ]
 
 
 def connects_late(library: str, when: str, url: str) -> list[bool]:
-    """A neighbour blocks all greenlets, for longer than a node may take, while they are connecting."""
+    """One greenlet blocks all others for longer than the node timeout while they are connecting."""
     greenlets = Greenlets(library, when)
     import redbolt
     from redbolt._base.greenlets import original
@@ -354,7 +364,7 @@ def connects_late(library: str, when: str, url: str) -> list[bool]:
 
 
 def warns(library: str, when: str, url: str) -> list[str]:
-    """What the log gets when two locks are used."""
+    """Use two locks, and return the logged messages."""
     Greenlets(library, when)
     import redbolt
 
@@ -368,16 +378,16 @@ def warns(library: str, when: str, url: str) -> list[str]:
     return messages
 
 
-def leaves(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
+def aborted_waits(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     """Greenlets that wait for a lock are killed, or reach a timeout of gevent or eventlet."""
     greenlets = Greenlets(library, when)
-    made = {name: maker() for name, maker in locks(urls).items()}
-    greenlets.now(MADE)
+    locks = {name: factory() for name, factory in lock_factories(urls).items()}
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
     package: Any = importlib.import_module(library)
-    told = {}
-    for name, lock in made.items():
+    results = {}
+    for name, lock in locks.items():
 
-        def limited(lock: Any = lock) -> str:
+        def acquire_with_timeout(lock: Any = lock) -> str:
             try:
                 with package.Timeout(0.2):
                     lock.acquire()
@@ -388,8 +398,8 @@ def leaves(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
         assert lock.acquire()
         waiters = [greenlets.spawn(lock.acquire) for _ in range(3)]
         eventually(lambda lock=lock: len(lock._wait_queue.waiters) == 3)  # type: ignore[misc]
-        limits = [greenlets.spawn(limited) for _ in range(3)]
-        outcomes = [greenlets.wait(limit) for limit in limits]
+        timed_waiters = [greenlets.spawn(acquire_with_timeout) for _ in range(3)]
+        outcomes = [greenlets.wait(timed_waiter) for timed_waiter in timed_waiters]
         for waiter in waiters:
             waiter.kill()
         eventually(lambda waiters=waiters: all(waiter.dead for waiter in waiters))  # type: ignore[misc]
@@ -397,19 +407,19 @@ def leaves(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
         lock.release()
         free = not lock.locked()
 
-        def again(lock: Any = lock) -> bool:
+        def acquire_again(lock: Any = lock) -> bool:
             taken: bool = lock.acquire(blocking=False)
             lock.release()
             return taken
 
-        told[name] = [outcomes, left, free, greenlets.wait(greenlets.spawn(again))]
-    return told
+        results[name] = [outcomes, left, free, greenlets.wait(greenlets.spawn(acquire_again))]
+    return results
 
 
 def servers(library: str, when: str) -> bool:
     """Local servers are started from a greenlet; gevent then forks in Python."""
     greenlets = Greenlets(library, when)
-    greenlets.now(MADE)
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
     from redbolt.local import LocalNodes
 
     def start() -> bool:
@@ -423,40 +433,40 @@ def servers(library: str, when: str) -> bool:
 def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, str]:
     """The errors where greenlets and a real thread would have to wait for each other, which is impossible."""
     greenlets = Greenlets(library, when)
-    told = {}
-    for name, maker in locks(urls, engine=forced).items():
-        lock = maker()
-        if when == MADE:
+    results = {}
+    for name, factory in lock_factories(urls, engine=forced).items():
+        lock = factory()
+        if when == PATCH_AFTER_LOCKS:
             # Only a running watchdog is a reason to refuse. An idle one may end before the library is loaded.
             watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
             watchdog._IDLE_TIMEOUT_NS *= 600
             with lock:
                 eventually(watchdog.WATCHDOG._run_lock.locked)
-            greenlets.now(MADE)
+            greenlets.patch_if_due(PATCH_AFTER_LOCKS)
         try:
-            if when == MADE:
+            if when == PATCH_AFTER_LOCKS:
                 lock.acquire()
             else:
                 with lock:
                     pass
                 greenlets.in_thread(lock.acquire)
         except (RuntimeError, LockError) as error:
-            told[name] = f"{type(error).__name__}: {error}"
-        if when == MADE:
+            results[name] = f"{type(error).__name__}: {error}"
+        if when == PATCH_AFTER_LOCKS:
             break  # threads are patched only once
-        with maker():
+        with factory():
             pass  # greenlets can still use a lock
-    return told
+    return results
 
 
-def crowd(library: str, when: str, urls: list[str]) -> dict[str, int]:
+def contention(library: str, when: str, urls: list[str]) -> dict[str, int]:
     """Greenlets and real threads increment a number; each one sleeps between the read and the write."""
     greenlets = Greenlets(library, when)
-    makers = locks(urls)
-    made = {name: maker() for name, maker in makers.items()}
-    greenlets.now(MADE)
-    told = {}
-    for name, lock in made.items():
+    factories = lock_factories(urls)
+    locks = {name: factory() for name, factory in factories.items()}
+    greenlets.patch_if_due(PATCH_AFTER_LOCKS)
+    results = {}
+    for name, lock in locks.items():
         count = [0]
 
         def add(lock: Any, count: list[int] = count) -> None:
@@ -467,12 +477,12 @@ def crowd(library: str, when: str, urls: list[str]) -> dict[str, int]:
                     count[0] = before + 1
 
         started = [greenlets.spawn(add, lock) for _ in range(4)]
-        started += [greenlets.spawn(add, makers[name]()) for _ in range(2)]
+        started += [greenlets.spawn(add, factories[name]()) for _ in range(2)]
         started += [greenlets.spawn(greenlets.in_thread, add, lock) for _ in range(3)]
         for greenlet in started:
             greenlets.wait(greenlet)
-        told[name] = count[0]
-    return told
+        results[name] = count[0]
+    return results
 
 
 if __name__ == "__main__":
@@ -480,17 +490,17 @@ if __name__ == "__main__":
         {
             each.__name__: each
             for each in (
-                values,
-                choice,
+                thread_locals,
+                engine_choice,
                 waits,
                 releases,
-                older,
+                created_before_patch,
                 losses,
-                leaves,
+                aborted_waits,
                 servers,
                 refused,
-                crowd,
-                stands_still,
+                contention,
+                blocked_hub,
                 connects_late,
                 warns,
             )

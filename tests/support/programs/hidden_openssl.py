@@ -1,4 +1,4 @@
-"""Locks over TLS in a Python whose ssl module does not lead to OpenSSL's functions, like those of uv."""
+"""Locks over TLS in a Python whose ssl module does not export OpenSSL's symbols, like uv's builds."""
 
 import _ssl
 import ctypes

@@ -11,7 +11,7 @@ from typing import Any
 from tests.support.programs import main
 
 
-def apart(code: str, isolated: bool) -> None:
+def run_in_subinterpreter(code: str, isolated: bool) -> None:
     """Run code in another interpreter, then destroy that interpreter."""
     if sys.version_info >= (3, 13):
         interpreters = import_module("_interpreters")
@@ -25,12 +25,12 @@ def apart(code: str, isolated: bool) -> None:
     interpreters.destroy(other)
 
 
-def inside(urls: list[str]) -> dict[str, Any]:
+def check_features(urls: list[str]) -> dict[str, Any]:
     """Report what works in a sub-interpreter and what does not."""
     import redbolt
     from tests.support.clients import SLACK, raw
 
-    found: dict[str, Any] = {"engine": redbolt.engine()}
+    results: dict[str, Any] = {"engine": redbolt.engine()}
     options: dict[str, Any] = {"timeout": 20, "node_timeout": 2 * SLACK}
     pairs: dict[str, list[Any]] = {
         "Lock": [redbolt.Lock(urls[0], "name", **options) for _ in range(2)],
@@ -38,40 +38,40 @@ def inside(urls: list[str]) -> dict[str, Any]:
         "RedLock": [redbolt.RedLock(urls, "name", **options) for _ in range(2)],
         "ReentrantLock": [redbolt.ReentrantLock(urls[0], "hash", **options) for _ in range(2)],
     }
-    for name, (one, another) in pairs.items():
-        assert one.acquire(blocking=False), name
-        assert one.held
-        assert one.extend(5)
-        assert one.owned()
-        if another is not one and name != "ReentrantLock":
-            assert not another.acquire(blocking=False)
-            assert not another.acquire(blocking_timeout=0.1)
-        one.release()
-        with another:
-            assert another.held
-        found[name] = "works"
+    for name, (lock, other_lock) in pairs.items():
+        assert lock.acquire(blocking=False), name
+        assert lock.held
+        assert lock.extend(5)
+        assert lock.owned()
+        if other_lock is not lock and name != "ReentrantLock":
+            assert not other_lock.acquire(blocking=False)
+            assert not other_lock.acquire(blocking_timeout=0.1)
+        lock.release()
+        with other_lock:
+            assert other_lock.held
+        results[name] = "works"
     before = raw(urls[0], "INFO", "stats")["total_connections_received"]
-    wrong = {
+    unsupported = {
         "no timeout": {},
         "renew": {"timeout": 5, "renew": True},
         "on_lost": {"timeout": 5, "on_lost": print},
     }
-    for name, arguments in wrong.items():
+    for name, arguments in unsupported.items():
         try:
             redbolt.Lock(urls[0], "never", **arguments)  # type: ignore[arg-type]
         except RuntimeError as error:
-            found[name] = str(error)
+            results[name] = str(error)
     try:
         redbolt.Lock(urls[0], "never", 5, engine="native")
     except ImportError as error:
-        found["native"] = str(error)
-    assert raw(urls[0], "INFO", "stats")["total_connections_received"] == before + 1  # that of `raw`
+        results["native"] = str(error)
+    assert raw(urls[0], "INFO", "stats")["total_connections_received"] == before + 1  # `raw` connects
     lease = redbolt.Lock(urls[0], "short", 0.1)
     assert lease.acquire()
     assert lease.lost.wait(5)
-    found["lost"] = lease.lost.reason
+    results["lost"] = lease.lost.reason
     redbolt.close()
-    return found
+    return results
 
 
 def several(urls: list[str], first: str, isolated: bool) -> list[dict[str, Any]]:
@@ -84,23 +84,23 @@ def several(urls: list[str], first: str, isolated: bool) -> list[dict[str, Any]]
             assert lock.held
         return redbolt.engine().name
 
-    found: list[dict[str, Any]] = []
+    results: list[dict[str, Any]] = []
     if first == "main":
-        found.append({"main": use()})
+        results.append({"main": use()})
     for _ in range(2):
         reader, writer = os.pipe()
-        apart(
+        run_in_subinterpreter(
             f"import sys\nsys.path[:] = {sys.path!r}\nimport json, os\n"
-            "from tests.support.programs.interpreters import inside\n"
-            f"os.write({writer}, json.dumps(inside({urls!r})).encode())\n",
+            "from tests.support.programs.interpreters import check_features\n"
+            f"os.write({writer}, json.dumps(check_features({urls!r})).encode())\n",
             isolated,
         )
         os.close(writer)
         with os.fdopen(reader) as stream:
-            found.append(json.load(stream))
+            results.append(json.load(stream))
     if first != "main":
-        found.append({"main": use()})
-    return found
+        results.append({"main": use()})
+    return results
 
 
 if __name__ == "__main__":

@@ -20,41 +20,41 @@ import redis
 import redbolt
 from redbolt import Lock, LockError, LockNotOwned
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
+from tests.support.deployments import release_with_retry
 from tests.support.programs import main
-from tests.support.programs.places import lock_on
-from tests.support.waiting import let_go
+from tests.support.programs.lock_factories import lock_on
 
 FOREIGN = b"somebody else's"
 
 
-class Bell:
+class Scheduler:
     """Calls a function at a given time, in its own thread."""
 
     def __init__(self) -> None:
-        self._orders: SimpleQueue[tuple[float, Callable[[], object]] | None] = SimpleQueue()
+        self._calls: SimpleQueue[tuple[float, Callable[[], object]] | None] = SimpleQueue()
         self._idle = threading.Event()
         self._idle.set()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
 
-    def ring(self, at: float, what: Callable[[], object]) -> None:
+    def call_at(self, at: float, function: Callable[[], object]) -> None:
         self._idle.clear()
-        self._orders.put((at, what))
+        self._calls.put((at, function))
 
     def wait(self) -> None:
         """Wait until no call is pending."""
         self._idle.wait()
 
     def close(self) -> None:
-        self._orders.put(None)
+        self._calls.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while (order := self._orders.get()) is not None:
-            at, what = order
+        while (call := self._calls.get()) is not None:
+            at, function = call
             while (left := at - time.monotonic()) > 0:
                 time.sleep(max(0.0, left - 0.0003))
-            what()
+            function()
             self._idle.set()
 
 
@@ -88,7 +88,7 @@ class Servers:
             client.close()
 
 
-class Strikes:
+class Interrupter:
     """Raises KeyboardInterrupt at a signal, and again every half second until `latency` is called.
 
     Python discards an exception that is raised in some places, such as the callback of a weak reference.
@@ -96,9 +96,9 @@ class Strikes:
 
     def __init__(self) -> None:
         self._moments: list[float] = []
-        sys.unraisablehook = self._dropped
-        signal.signal(signal.SIGALRM, self._cancel_block)
-        signal.signal(signal.SIGINT, self._cancel_block)
+        sys.unraisablehook = self._on_unraisable
+        signal.signal(signal.SIGALRM, self._raise_interrupt)
+        signal.signal(signal.SIGINT, self._raise_interrupt)
 
     def expect(self, when: float) -> None:
         self._moments = [when]
@@ -109,76 +109,79 @@ class Strikes:
         signal.setitimer(signal.ITIMER_REAL, 0)
         return now - self._moments[-2]
 
-    def _cancel_block(self, number: int, frame: object) -> None:
+    def _raise_interrupt(self, number: int, frame: object) -> None:
         self._moments.append(time.monotonic() + 0.5)
         signal.setitimer(signal.ITIMER_REAL, 0.5)
         raise KeyboardInterrupt
 
     @staticmethod
-    def _dropped(what: sys.UnraisableHookArgs) -> None:
-        if what.exc_type is not KeyboardInterrupt:
-            sys.__unraisablehook__(what)
+    def _on_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+        if unraisable.exc_type is not KeyboardInterrupt:
+            sys.__unraisablehook__(unraisable)
 
 
-def shots(bell: Bell) -> Iterator[Callable[[float], object]]:
+def signal_senders(scheduler: Scheduler) -> Iterator[Callable[[float], object]]:
     """Ways to send this process an interrupt at a given time, in rotation."""
     main_thread = threading.get_ident()
     return itertools.cycle(
         [
             lambda when: signal.setitimer(signal.ITIMER_REAL, max(1e-6, when - time.monotonic())),
-            lambda when: bell.ring(
+            lambda when: scheduler.call_at(
                 when, lambda: os.kill(os.getpid(), signal.SIGINT)
             ),  # any thread may receive it
-            lambda when: bell.ring(when, lambda: signal.pthread_kill(main_thread, signal.SIGINT)),
+            lambda when: scheduler.call_at(when, lambda: signal.pthread_kill(main_thread, signal.SIGINT)),
         ]
     )
 
 
-def at_rest() -> tuple[int, int]:
+def idle_resource_counts() -> tuple[int, int]:
     """The number of descriptors and threads without connections, once it is stable."""
     redbolt.close()
     counts: list[tuple[int, int]] = []
 
-    def steady() -> bool:
+    def is_stable() -> bool:
         counts.append((fd_count(), thread_count()))
         return len(counts) > 4 and len(set(counts[-5:])) == 1
 
-    eventually(steady, 5, "descriptors and threads stay as they are")
+    eventually(is_stable, 5, "descriptors and threads stay as they are")
     return counts[-1]
 
 
-def check_tokens_and_release(servers: Servers, kept: list[Lock]) -> list[str]:
-    """Check that the servers have no tokens but those of ``kept``, then release these. Returns the errors."""
-    wrong = []
-    mine = {lock.name for lock in kept}
+def check_tokens_and_release(servers: Servers, held_locks: list[Lock]) -> list[str]:
+    """Check that the servers have no tokens but those of ``held_locks``, then release these. Returns the
+    errors.
+    """
+    errors = []
+    held_names = {lock.name for lock in held_locks}
     try:
-        eventually(lambda: servers.tokens() <= mine, 0.3)
+        eventually(lambda: servers.tokens() <= held_names, 0.3)
     except AssertionError:
-        wrong += [f"{name}: a token is left" for name in servers.tokens() - mine]
-    for lock in kept:
-        let_go(lock)
-    return wrong
+        errors += [f"{name}: a token is left" for name in servers.tokens() - held_names]
+    for lock in held_locks:
+        release_with_retry(lock)
+    return errors
 
 
 def interrupt_acquires(
     urls: list[str], engine_kind: str, times: int, span: float, contended: bool
 ) -> dict[str, Any]:
-    """Interrupt that many acquires, each at a random moment within ``span`` seconds. Returns the outcomes."""
-    servers, bell, releaser, strikes = Servers(urls), Bell(), Bell(), Strikes()
+    """Interrupt ``times`` acquires, each at a random moment within ``span`` seconds. Return the outcomes."""
+    servers, scheduler, releaser, interrupter = Servers(urls), Scheduler(), Scheduler(), Interrupter()
     assert servers.tokens() == set()
     with lock_on(urls, engine_kind, "warm-up"):
         pass
     redbolt.close()  # starts the watchdog, which closes the connections
-    shot = shots(bell)
-    inside, latencies = 0, []
-    wrong: list[str] = []
-    kept: list[Lock] = []
+    senders = signal_senders(scheduler)
+    interrupted_calls, latencies = 0, []
+    errors: list[str] = []
+    held_locks: list[Lock] = []
     baseline = (0, 0)
     for i in range(-20, 5 * times):
-        if i >= times and inside > times / 10:  # it depends on the machine how many interrupts hit an acquire
+        # It depends on the machine how many interrupts hit an acquire.
+        if i >= times and interrupted_calls > times / 10:
             break
         if i == 0:
-            baseline = at_rest()
+            baseline = idle_resource_counts()
         name = f"name {i}"
         lock = lock_on(urls, engine_kind, name, sleep=0.002)
         if contended:
@@ -188,52 +191,52 @@ def interrupt_acquires(
         try:
             if contended and i % 2:
                 at = random.uniform(time.monotonic(), when + 0.001)
-                releaser.ring(at, lambda name=name: servers.free(name))  # type: ignore[misc]
-            strikes.expect(when)
-            next(shot)(when)
+                releaser.call_at(at, lambda name=name: servers.free(name))  # type: ignore[misc]
+            interrupter.expect(when)
+            next(senders)(when)
             returned = lock.acquire()
             while True:
                 time.sleep(0.0001)
         except KeyboardInterrupt:
-            latencies.append(strikes.latency())
-        bell.wait()
+            latencies.append(interrupter.latency())
+        scheduler.wait()
         releaser.wait()
-        inside += not returned
+        interrupted_calls += not returned
         if lock.held:
-            kept.append(lock)
+            held_locks.append(lock)
             if not lock.owned():
-                wrong.append(f"{name}: it claims what the servers do not have")
+                errors.append(f"{name}: it claims what the servers do not have")
         elif returned:
-            wrong.append(f"{name}: acquire has returned, but the lock is not held")
+            errors.append(f"{name}: acquire has returned, but the lock is not held")
 
-    wrong += check_tokens_and_release(servers, kept)
+    errors += check_tokens_and_release(servers, held_locks)
 
-    def settled() -> bool:
-        now = at_rest()
+    def is_at_baseline() -> bool:
+        now = idle_resource_counts()
         grown = now[0] > baseline[0] or now[1] > baseline[1]
         assert not grown, f"{baseline} -> {now}"
         return True
 
-    eventually(settled, 5, "descriptors and threads are back at the baseline")
-    bell.close()
+    eventually(is_at_baseline, 5, "descriptors and threads are back at the baseline")
+    scheduler.close()
     releaser.close()
     servers.close()
-    return {"inside": inside, "worst": max(latencies), "held": len(kept), "wrong": wrong}
+    return {"inside": interrupted_calls, "worst": max(latencies), "held": len(held_locks), "wrong": errors}
 
 
 def interrupt_releases(urls: list[str], engine_kind: str, times: int, span: float) -> dict[str, Any]:
     """Interrupt releases. Each release can be repeated, and after that the key is deleted."""
-    servers, strikes = Servers(urls), Strikes()
-    inside, latencies, wrong = 0, [], []
+    servers, interrupter = Servers(urls), Interrupter()
+    interrupted_calls, latencies, errors = 0, [], []
     for i in range(5 * times):
-        if i >= times and inside > times / 10:
+        if i >= times and interrupted_calls > times / 10:
             break
         lock = lock_on(urls, engine_kind, f"name {i}")
         lock.acquire()
         begun = returned = False
         when = time.monotonic() + random.uniform(0, span)
         try:
-            strikes.expect(when)
+            interrupter.expect(when)
             signal.setitimer(signal.ITIMER_REAL, max(1e-6, when - time.monotonic()))
             begun = True
             lock.release()
@@ -241,23 +244,23 @@ def interrupt_releases(urls: list[str], engine_kind: str, times: int, span: floa
             while True:
                 time.sleep(0.0001)
         except KeyboardInterrupt:
-            latencies.append(strikes.latency())
-        inside += begun and not returned
+            latencies.append(interrupter.latency())
+        interrupted_calls += begun and not returned
         if returned and lock.lease is not None:
-            wrong.append(f"{lock.name!r}: released, but still claimed")
+            errors.append(f"{lock.name!r}: released, but still claimed")
         try:
             lock.release()
         except LockNotOwned as error:
             if lock.lease is not None or type(error) is not LockNotOwned:
-                wrong.append(f"{lock.name!r}: {error!r}")
+                errors.append(f"{lock.name!r}: {error!r}")
         if lock.held:
-            wrong.append(f"{lock.name!r}: still claimed")
+            errors.append(f"{lock.name!r}: still claimed")
     try:
         eventually(lambda: not servers.tokens(), 0.3)
     except AssertionError:
-        wrong += [f"{name}: a token is left" for name in servers.tokens()]
+        errors += [f"{name}: a token is left" for name in servers.tokens()]
     servers.close()
-    return {"inside": inside, "worst": max(latencies), "wrong": wrong}
+    return {"inside": interrupted_calls, "worst": max(latencies), "wrong": errors}
 
 
 def terminate(urls: list[str], engine_kind: str) -> None:
@@ -298,20 +301,20 @@ def handlers_that_return(urls: list[str], engine_kind: str) -> dict[str, Any]:
 
 def handlers_that_lock(urls: list[str], engine_kind: str) -> dict[str, Any]:
     """A signal handler acquires its own lock on the same servers, whatever the interrupted code is doing."""
-    count, problems, inside = 0, [], False
+    count, problems, is_in_handler = 0, [], False
 
     def handler(number: int, frame: object) -> None:
-        nonlocal count, inside
-        if inside:  # this handler was itself interrupted, and holds the lock
+        nonlocal count, is_in_handler
+        if is_in_handler:  # this handler was itself interrupted, and holds the lock
             return
-        inside = True
+        is_in_handler = True
         try:
             with lock_on(urls, engine_kind, "the handler's", blocking=False) as inner:
                 inner.extend(1)
             count += 1
         except LockError as error:
             problems.append(repr(error))
-        inside = False
+        is_in_handler = False
 
     with lock_on(urls, engine_kind, "the handler's"):
         pass  # completes all imports

@@ -14,7 +14,7 @@ from redbolt._engine import registry
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.programs import main
-from tests.support.programs.places import lock_on
+from tests.support.programs.lock_factories import lock_on
 from tests.support.proxy import FaultProxy
 
 ROUNDS = 30
@@ -32,21 +32,27 @@ def use(urls: list[str], name: str) -> None:
 
 
 async def use_in_tasks(urls: list[str]) -> None:
-    async def one(number: int) -> None:
+    async def use_lock(number: int) -> None:
         lock = redbolt.asyncio.RedLock(urls, f"tasks {number % 3}", 1, engine="native")
         with contextlib.suppress(LockError, TimeoutError):
             async with asyncio.timeout(0.05 * (number % 5 + 1)), lock:
                 await asyncio.sleep(0.01)
 
     for _ in range(ROUNDS):
-        await asyncio.gather(*[one(number) for number in range(6)])
+        await asyncio.gather(*[use_lock(number) for number in range(6)])
 
 
 def use_all() -> None:
     with LocalNodes(3) as nodes, FaultProxy(nodes[0]) as proxy:
         urls = [proxy.url, nodes[1].url, nodes[2].url]
-        for trouble in (lambda: None, proxy.swallow, proxy.reset_connections, proxy.refuse, proxy.heal):
-            trouble()
+        for fault in (
+            lambda: None,
+            proxy.blackhole,
+            proxy.reset_connections,
+            proxy.refuse,
+            proxy.clear_faults,
+        ):
+            fault()
             threads = [
                 threading.Thread(target=use, args=(urls, f"name {number // 2}")) for number in range(4)
             ]
@@ -66,10 +72,10 @@ def use_all() -> None:
 
 def everything() -> None:
     use_all()
-    eventually(forgotten, 10, "nobody refers to an engine")
+    eventually(all_engines_freed, 10, "nobody refers to an engine")
 
 
-def forgotten() -> bool:
+def all_engines_freed() -> bool:
     """Whether all engines are freed. The sanitizer reports one that lives until the end as a leak."""
     gc.collect()
     return not list(registry._all_engines)

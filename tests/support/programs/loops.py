@@ -25,7 +25,7 @@ def lock(
     return redbolt.asyncio.RedLock(urls, name, timeout, **options)
 
 
-def _say(word: str) -> None:
+def _print_line(word: str) -> None:
     print(word, flush=True)
 
 
@@ -37,7 +37,7 @@ def _new_loop(loop_kind: str) -> asyncio.AbstractEventLoop:
     return asyncio.new_event_loop()
 
 
-async def _leave(callback: bool = False) -> None:
+async def _exit(callback: bool = False) -> None:
     if callback:
         asyncio.get_running_loop().call_soon(sys.exit, 3)
         await asyncio.sleep(60)
@@ -51,9 +51,9 @@ async def _finish(how: str) -> None:
     elif how == "by sys.exit":
         sys.exit(3)
     elif how == "by sys.exit in another task":
-        await asyncio.create_task(_leave())
+        await asyncio.create_task(_exit())
     elif how == "by sys.exit in a callback":
-        await _leave(callback=True)
+        await _exit(callback=True)
     elif how == "by an exception":
         raise KeyError("the program itself")
     elif how == "by os._exit":
@@ -81,11 +81,11 @@ def _run_forever(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None
         loop.run_forever()
     finally:
         tasks = {task, *asyncio.all_tasks(loop)}
-        for one in tasks:
-            one.cancel()
+        for pending in tasks:
+            pending.cancel()
         loop.run_until_complete(asyncio.wait(tasks))
-        for one in tasks:
-            one.cancelled() or one.exception()
+        for pending in tasks:
+            pending.cancelled() or pending.exception()
         loop.close()
 
 
@@ -109,15 +109,15 @@ def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
         while not waiting._wait_queue.waiters:
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.01)
-        _say("held")
+        _print_line("held")
         if how == "with tasks that are left":
             for task in tasks:
                 task._log_destroy_pending = False  # type: ignore[attr-defined]
-            left.extend(tasks)
+            abandoned_tasks.extend(tasks)
         else:
             await _finish(how)
 
-    left: list[Any] = []
+    abandoned_tasks: list[Any] = []
     if how == "by SIGINT in run_forever":
         _run_forever(_new_loop(loop_kind), work())
     elif how == "with tasks that are left":
@@ -134,18 +134,18 @@ def fork(urls: list[str], engine_kind: str, loop_kind: str) -> dict[str, Any]:
     result: dict[str, Any] = {}
 
     def child(held: Any, out: int) -> None:
-        told: dict[str, Any] = {"held": held.held}
+        report: dict[str, Any] = {"held": held.held}
         with redbolt.Lock(urls[0], "of the child", 10, engine=engine_kind) as sync:
-            told["sync"] = sync.held
+            report["sync"] = sync.held
 
         async def use() -> None:
             async with lock(urls, engine_kind, "of the child's loop") as own:
-                told["async"] = own.held
-            told["refused"] = await lock(urls, engine_kind, "held").acquire(blocking=False)
+                report["async"] = own.held
+            report["refused"] = await lock(urls, engine_kind, "held").acquire(blocking=False)
             try:
                 await held.release()
             except redbolt.LockNotOwned:
-                told["release"] = "not owned"
+                report["release"] = "not owned"
             await redbolt.asyncio.close()
 
         def in_thread() -> None:
@@ -156,7 +156,7 @@ def fork(urls: list[str], engine_kind: str, loop_kind: str) -> dict[str, Any]:
         thread.start()
         thread.join(20)
         redbolt.close()  # does not affect the parent's connections
-        os.write(out, json.dumps(told).encode())
+        os.write(out, json.dumps(report).encode())
 
     async def work() -> None:
         held = lock(urls, engine_kind, "held")

@@ -1,4 +1,4 @@
-"""A forked child, or another greenlet, meets an open block."""
+"""A forked child, or another greenlet, uses a lock whose ``with`` block is still open."""
 
 import os
 

@@ -28,7 +28,7 @@ def _new_lock(lock_type, urls, client):
 
 
 def _sell(lock_type, urls, client):
-    """Count a sale in a way that two holders would get wrong, and log the seller."""
+    """Count a sale with a read-modify-write that two holders would corrupt, and log the seller."""
 
     def sale(tx):
         tx["sold"] = int(tx["sold"] or 0) + 1
@@ -47,7 +47,7 @@ def _sell(lock_type, urls, client):
 
 
 def sell(lock_type, urls, workers, sales=10**9):
-    """Each worker sells so often, or until the standard input is closed; for a minute at most."""
+    """Each worker makes ``sales`` sales, but stops after a minute or when standard input is closed."""
     os.set_blocking(0, False)
     gc.freeze()  # the workers then end much sooner
     until = time.monotonic() + 60

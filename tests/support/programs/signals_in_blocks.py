@@ -8,7 +8,7 @@ import redbolt
 from tests.support.programs import main
 
 
-class Limit(Exception):
+class SoftTimeLimit(Exception):
     pass
 
 
@@ -18,24 +18,24 @@ def run(url, engine_kind, times):
 
     def handler(number, frame):
         if is_armed:
-            raise Limit
+            raise SoftTimeLimit
 
     def block(lock):
         with lock:
             3**2000 * 7**1500 if lock else None  # C code, after which no handler runs before `__exit__`
 
     signal.signal(signal.SIGALRM, handler)
-    randomness, held, span = random.Random(1), [], 0.001
+    rng, held, span = random.Random(1), [], 0.001
     for number in range(times):
         lock = redbolt.Lock(url, f"name:{number}", engine=engine_kind)
         began = time.perf_counter()
         try:
             is_armed = True
-            signal.setitimer(signal.ITIMER_REAL, randomness.uniform(1e-6, span))
+            signal.setitimer(signal.ITIMER_REAL, rng.uniform(1e-6, span))
             block(lock)
             is_armed = False
-            span *= 0.9  # most signals are to come before the end
-        except Limit:
+            span *= 0.9  # so that most signals arrive before the block ends
+        except SoftTimeLimit:
             is_armed = False
             span = min(span * 1.02, time.perf_counter() - began + 0.002)
         signal.setitimer(signal.ITIMER_REAL, 0)

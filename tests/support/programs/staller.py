@@ -14,33 +14,33 @@ from pathlib import Path
 
 from redbolt._cli.guard import Process, descendants, read_process
 
-LONGEST = 0.7  # seconds
-LEAST_GAP = 1.0  # two stalls within one request would exceed its time limit
+MAX_STALL = 0.7  # seconds
+MIN_GAP = 1.0  # two stalls within one request would exceed its timeout
 REDIS = ("valkey-server", "redis-server")
 SERVERS = (*REDIS, "java", "postgres", "mariadbd", "mysqld")
 
 
-def running(parent: Process, names: tuple[str, ...]) -> list[Process]:
+def running_descendants(parent: Process, names: tuple[str, ...]) -> list[Process]:
     """The descendants with these names, except those that a test has stopped."""
     found = []
     for process in descendants(parent.pid):
-        with suppress(OSError):  # it has ended
+        with suppress(OSError):  # the process has exited
             name, _, fields = Path(f"/proc/{process.pid}/stat").read_text().partition("(")[2].rpartition(") ")
             if name in names and not fields.startswith("T"):
                 found.append(process)
     return found
 
 
-def stall(parent: Process, whom: str, seconds: float) -> None:
-    """A test that runs on may stop a database or ZooKeeper itself, so these stall only together with it."""
+def stall(parent: Process, target: str, seconds: float) -> None:
+    """Stop the target. Databases and ZooKeeper stall only with the test, which may stop them itself."""
     began = time.monotonic()
     stopped = []
     try:
-        if whom != "servers":
+        if target != "servers":
             stopped.append(parent)
             parent.send(signal.SIGSTOP)
-        if whom != "test":
-            for server in running(parent, REDIS if whom == "servers" else SERVERS):
+        if target != "test":
+            for server in running_descendants(parent, REDIS if target == "servers" else SERVERS):
                 stopped.append(server)
                 server.send(signal.SIGSTOP)
         time.sleep(max(0, began + seconds - time.monotonic()))
@@ -54,12 +54,12 @@ def main(mean_gap: float, path: str) -> None:
     parent = read_process(os.getppid())
     with open(path, "a", buffering=1) as log:
         while parent.exists():
-            time.sleep(random.uniform(LEAST_GAP, max(LEAST_GAP, 2 * mean_gap - LEAST_GAP)))
-            whom = random.choice(("test", "servers", "both"))
-            seconds = random.uniform(0.05, LONGEST)
+            time.sleep(random.uniform(MIN_GAP, max(MIN_GAP, 2 * mean_gap - MIN_GAP)))
+            target = random.choice(("test", "servers", "both"))
+            seconds = random.uniform(0.05, MAX_STALL)
             fcntl.flock(log, fcntl.LOCK_EX)
-            print(f"{whom} for {seconds:.2f} s", file=log)
-            stall(parent, whom, seconds)
+            print(f"{target} for {seconds:.2f} s", file=log)
+            stall(parent, target, seconds)
             fcntl.flock(log, fcntl.LOCK_UN)
 
 

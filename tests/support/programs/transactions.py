@@ -8,7 +8,7 @@ from typing import Any
 from redbolt import Lock, LockNotOwned, LockTimeout
 from tests.support.clients import raw
 from tests.support.programs import main
-from tests.support.programs.forks import fork, result
+from tests.support.programs.forks import child_result, fork
 
 
 def fork_inside(url: str, engine_kind: str, local_queue: bool) -> list[Any]:
@@ -16,25 +16,25 @@ def fork_inside(url: str, engine_kind: str, local_queue: bool) -> list[Any]:
     lock = Lock(url, "lock", 30, engine=engine_kind, local_queue=local_queue)
 
     def child() -> list[str]:
-        told = []
+        outcomes = []
         try:
             tx.__exit__(None, None, None)
         except LockNotOwned as error:
-            told.append(str(error))
+            outcomes.append(str(error))
         try:
             with lock.transaction("key", blocking_timeout=0.05):
-                told.append("the child has the lock")
+                outcomes.append("the child has the lock")
         except LockTimeout:
-            told.append("taken")
+            outcomes.append("taken")
         with Lock(url, "another", 30, engine=engine_kind).transaction("other") as other:
             other["other"] = "child"
-        return told
+        return outcomes
 
     with lock.transaction("key") as tx:
         tx["key"] = "parent"
-        told = result(fork(child))
+        outcomes = child_result(fork(child))
         before = raw(url, "GET", "key")
-    return [told, before is None, raw(url, "GET", "key").decode(), raw(url, "GET", "other").decode()]
+    return [outcomes, before is None, raw(url, "GET", "key").decode(), raw(url, "GET", "other").decode()]
 
 
 def count(url: str, engine_kind: str, times: int) -> None:

@@ -8,13 +8,13 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.clients import SLACK, HasAddress
-from tests.support.link import Flow, Link, Mark
-from tests.support.proxy import FaultProxy
-from tests.support.waiting import (
+from tests.support.deployments import (
     LOCK_TYPES,
     Deployment,
     take_and_release,
 )
+from tests.support.proxy import FaultProxy
+from tests.support.proxy_link import Flow, Link, StreamEvent
 
 E = 0.15 * SLACK
 SOON = 1.0 * SLACK
@@ -34,7 +34,7 @@ class Turnstile(FaultProxy):
     mute = False
 
     def hold_from(self, word: bytes) -> None:
-        """Start to hold at the next command that contains ``word``; ``heal`` ends it."""
+        """Start to hold at the next command that contains ``word``; ``clear_faults`` ends it."""
         self._call(lambda: setattr(self, "_from", word))
 
     @property
@@ -42,7 +42,7 @@ class Turnstile(FaultProxy):
         """Whether that command has arrived."""
         return "up" in self._held
 
-    def _add(self, link: Link, flow: Flow, item: bytes | Mark, pause: float = 0.0) -> None:
+    def _add(self, link: Link, flow: Flow, item: bytes | StreamEvent, pause: float = 0.0) -> None:
         if self.mute and flow.direction == "down" and isinstance(item, bytes) and item.startswith(b">"):
             return
         if self._from and flow.direction == "up" and isinstance(item, bytes) and self._from in item:
@@ -50,7 +50,7 @@ class Turnstile(FaultProxy):
             self._from = b""
             if start:
                 super()._add(link, flow, item[:start])
-                self._pass_on(link, flow)
+                self._forward(link, flow)
             self._held.add("up")
             item = item[start:]
         super()._add(link, flow, item, pause)

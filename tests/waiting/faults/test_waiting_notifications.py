@@ -14,14 +14,14 @@ import pytest
 import redbolt
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import (
+from tests.support.deployments import (
     NAME,
     Deployment,
-    calls,
+    command_calls,
     take_and_release,
 )
+from tests.support.requests import InBackground
+from tests.support.timing_checks import timing_check
 from tests.waiting.faults.helpers import SOON, E, Front, only
 
 
@@ -45,7 +45,7 @@ def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ione
     eventually(lambda: any(door.holds for door in front.doors), what="it is about to listen")
     anywhere.free()
     for door in front.doors:
-        door.heal()
+        door.clear_faults()
         door.hold_from(b"")
     freed = time.monotonic()
     outcome = waiting.result()
@@ -63,7 +63,7 @@ def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> 
     waiting = InBackground(lambda: take_and_release(anywhere.lock(waiting="channel")))
     eventually(lambda: door.holds, what="it is about to listen")
     anywhere.free()
-    door.heal()
+    door.clear_faults()
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
 
@@ -80,7 +80,7 @@ def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front)
     eventually(lambda: any(door.holds for door in front.doors))
     anywhere.free()
     for door in front.doors:
-        door.heal()
+        door.clear_faults()
         door.hold_from(b"")
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
@@ -90,11 +90,11 @@ def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
     anywhere = front.deployment
     front.warm_up()
     anywhere.take()
-    looks = anywhere.looks()
+    ttl_query_count = anywhere.ttl_query_count()
     for door in front.doors:
         door.delay(down=0.02)
     waiting = InBackground(lambda: take_and_release(anywhere.lock(node_timeout=2)))
-    eventually(lambda: anywhere.looks() > looks)
+    eventually(lambda: anywhere.ttl_query_count() > ttl_query_count)
     freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
@@ -112,7 +112,7 @@ def test_a_message_that_gets_lost(front: Front, ttl_ms) -> None:
     front.mute()
     freed = anywhere.free()
     outcome = waiting.result()
-    with check_of_time():
+    with timing_check():
         assert outcome.at - freed < 1 + SOON
 
 
@@ -142,7 +142,7 @@ def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, l
             assert outcome.granted
             assert outcome.at > earliest - 0.02
             late.append(outcome.at - ends)
-        with check_of_time():
+        with timing_check():
             assert min(late) < 0.06 * SLACK
             assert max(late) < 0.3 * SLACK
 
@@ -165,7 +165,7 @@ def test_the_key_is_removed_by_hand(anywhere: Deployment, how: str) -> None:
     anywhere.take()
     waiting = anywhere.waiter()
     started = time.monotonic()
-    anywhere.stranger.ask(ENDS[how])
+    anywhere.other_client.ask(ENDS[how])
     assert waiting.result().at - started < SOON
 
 
@@ -176,26 +176,26 @@ def test_a_waiter_follows_changes_of_the_ttl(anywhere: Deployment) -> None:
     waiting = anywhere.waiter()
     anywhere.renew(20_000)
     time.sleep(0.05)
-    anywhere.stranger.ask(["PERSIST", NAME])
+    anywhere.other_client.ask(["PERSIST", NAME])
     time.sleep(0.05)
     assert waiting.is_alive()
     anywhere.renew(300)
     ends = time.monotonic() + 0.3
     outcome = waiting.result()
     assert outcome.granted
-    with check_of_time():
+    with timing_check():
         assert outcome.at - ends < 0.1 + E
 
 
 @only("lock_type", ["Lock", "RedLock"], indirect=True)
 def test_a_key_of_another_type(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    anywhere.stranger.ask(["LPUSH", NAME, "item"])
+    anywhere.other_client.ask(["LPUSH", NAME, "item"])
     waiting = anywhere.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a list" in caplog.messages[0]
     assert waiting.is_alive()
     started = time.monotonic()
-    anywhere.stranger.ask(["DEL", NAME])
+    anywhere.other_client.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON
     assert len(caplog.messages) == 1
 
@@ -211,7 +211,7 @@ def test_a_lock_that_is_named_like_its_data(anywhere, caplog, clock, value, said
     anywhere.take(ttl_ms=None, token=value)
     waiting = anywhere.waiter()
     clock(1)
-    eventually(lambda: all(calls(server, "GETRANGE") for server in anywhere.servers))
+    eventually(lambda: all(command_calls(server, "GETRANGE") for server in anywhere.servers))
     eventually(lambda: caplog.messages or not said)
     with (
         pytest.raises(redbolt.LockTimeout, match=re.escape(said or "somebody")),
@@ -220,16 +220,16 @@ def test_a_lock_that_is_named_like_its_data(anywhere, caplog, clock, value, said
         pass
     anywhere.free()
     assert waiting.result().granted
-    with check_of_time():
+    with timing_check():
         assert [said in message for message in caplog.messages] == [True] * bool(said)
 
 
 @only("lock_type", ["ReentrantLock"], indirect=True)
 def test_a_plain_key_where_a_hash_should_be(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    anywhere.stranger.ask(["SET", NAME, "x"])
+    anywhere.other_client.ask(["SET", NAME, "x"])
     waiting = anywhere.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a string" in caplog.messages[0]
     started = time.monotonic()
-    anywhere.stranger.ask(["DEL", NAME])
+    anywhere.other_client.ask(["DEL", NAME])
     assert waiting.result().at - started < SOON

@@ -11,19 +11,19 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, HasAddress, eventually, raw
-from tests.support.faults import T
-from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiting import (
-    LIMITS,
+from tests.support.deployments import (
     NAME,
+    SERVER_LIMITATIONS,
     Deployment,
-    Limited,
-    Stranger,
-    calls,
-    settled,
+    LimitedServer,
+    OtherClient,
+    command_calls,
+    stable_count,
     take_and_release,
 )
+from tests.support.faults import FAULT_TIMEOUT
+from tests.support.requests import InBackground
+from tests.support.timing_checks import timing_check
 from tests.waiting.faults.helpers import SOON, E, Front, Turnstile, only
 
 # ---- connections and servers ----
@@ -46,9 +46,12 @@ def test_a_connection_that_is_killed(anywhere: Deployment) -> None:
     waiting = anywhere.waiter()
     for _ in range(4):
         eventually(lambda: any(map(watches, anywhere.servers)))
-        looks = settled(anywhere.looks)
+        ttl_query_count = stable_count(anywhere.ttl_query_count)
         assert sum(kill_watches(server) for server in anywhere.servers) >= 1
-        eventually(lambda looks=looks: anywhere.looks() > looks, what="it listens again")  # type: ignore[misc]
+        eventually(
+            lambda ttl_query_count=ttl_query_count: anywhere.ttl_query_count() > ttl_query_count,
+            what="it listens again",
+        )  # type: ignore[misc]
     freed = anywhere.free()
     assert waiting.result().at - freed < SOON
 
@@ -60,8 +63,8 @@ def test_a_connection_that_is_killed_just_after_the_release(anywhere: Deployment
         freed = time.monotonic()
         for server in anywhere.servers:
             kills = [["CLIENT", "KILL", "ID", number] for number in watches(server)]
-            with Stranger([server]) as stranger:
-                stranger.ask(["MULTI"], ["DEL", NAME], *kills, ["EXEC"])
+            with OtherClient([server]) as other_client:
+                other_client.ask(["MULTI"], ["DEL", NAME], *kills, ["EXEC"])
         assert waiting.result().at - freed < SOON
 
 
@@ -82,12 +85,12 @@ def test_connections_that_are_killed_all_the_time(anywhere: Deployment) -> None:
         assert not outcome.granted
     except redbolt.NodesUnavailable:  # the last attempt failed
         pass
-    with check_of_time():
-        assert time.monotonic() - started < 0.7 + T + 2 * E
+    with timing_check():
+        assert time.monotonic() - started < 0.7 + FAULT_TIMEOUT + 2 * E
     after = [int(raw(server, "INFO", "stats")["total_connections_received"]) for server in anywhere.servers]
     for old, new in zip(before, after, strict=True):
         killed = count / len(anywhere.servers)
-        with check_of_time():
+        with timing_check():
             assert new - old < 2.5 * killed + 400 * SLACK
 
 
@@ -113,7 +116,7 @@ def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
     anywhere: Deployment, nodes: LocalNodes, how: str
 ) -> None:
     anywhere.take(ttl_ms=60_000)
-    waiting = anywhere.waiter(anywhere.lock(node_timeout=T), blocking_timeout=0.4)
+    waiting = anywhere.waiter(anywhere.lock(node_timeout=FAULT_TIMEOUT), blocking_timeout=0.4)
     getattr(nodes[0], how)()
     try:
         outcome = waiting.result()
@@ -121,8 +124,8 @@ def test_an_unreachable_server_does_not_extend_the_blocking_timeout(
         assert not outcome.granted
     except redbolt.NodesUnavailable:
         took = 0.4
-    with check_of_time():
-        assert took < 0.4 + T + E
+    with timing_check():
+        assert took < 0.4 + FAULT_TIMEOUT + E
 
 
 # ---- many nodes ----
@@ -134,9 +137,9 @@ def five(engine_kind: str, nodes: LocalNodes) -> Iterator[Deployment]:
         yield made
 
 
-def others(anywhere: Deployment) -> Stranger:
+def others(anywhere: Deployment) -> OtherClient:
     """Another client, on all nodes but the one that has the queue."""
-    return Stranger(anywhere.in_order()[1:])
+    return OtherClient(anywhere.in_order()[1:])
 
 
 def first_of(anywhere: Deployment) -> LocalNode:
@@ -148,18 +151,18 @@ def first_of(anywhere: Deployment) -> LocalNode:
 @pytest.mark.timing
 @only("how", ["pause", "kill"])
 def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Deployment, how: str) -> None:
-    with others(five) as stranger:
-        stranger.ask(["SET", NAME, "x", "PX", 20_000])
+    with others(five) as other_client:
+        other_client.ask(["SET", NAME, "x", "PX", 20_000])
         getattr(first_of(five), how)()
         waiting = InBackground(lambda: take_and_release(five.lock()))
-        eventually(lambda: sum(calls(node, "PTTL") for node in five.in_order()[1:]) >= 2)
+        eventually(lambda: sum(command_calls(node, "PTTL") for node in five.in_order()[1:]) >= 2)
         time.sleep(0.2)
         assert waiting.is_alive()
-        stranger.ask(["DEL", NAME])
+        other_client.ask(["DEL", NAME])
         freed = time.monotonic()
         outcome = waiting.result()
-        with check_of_time():
-            assert outcome.at - freed < 5 * T + E
+        with timing_check():
+            assert outcome.at - freed < 5 * FAULT_TIMEOUT + E
     if how == "pause":
         first_of(five).resume()
 
@@ -169,16 +172,16 @@ def test_a_release_is_noticed_if_the_first_node_is_down_from_the_start(five: Dep
 def test_a_release_is_noticed_after_two_nodes_fail(five: Deployment, how: str) -> None:
     """The first of them has the queue."""
     five.take()
-    waiting = five.waiter(five.lock(node_timeout=T))
+    waiting = five.waiter(five.lock(node_timeout=FAULT_TIMEOUT))
     first, second, *rest = five.in_order()
     for node in (first, second):
         getattr(node, how)()
-    with Stranger(rest) as stranger:
-        stranger.ask(["DEL", NAME])
+    with OtherClient(rest) as other_client:
+        other_client.ask(["DEL", NAME])
         freed = time.monotonic()
         outcome = waiting.result()
-        with check_of_time():
-            assert outcome.at - freed < 5 * T + E
+        with timing_check():
+            assert outcome.at - freed < 5 * FAULT_TIMEOUT + E
     for node in (first, second) * (how == "pause"):
         node.resume()
 
@@ -188,7 +191,7 @@ class Behind:
 
     def __init__(self, engine_kind: str, valkeys: LocalNodes) -> None:
         self._stack = ExitStack()
-        self.deaf = self._stack.enter_context(Limited(LIMITS["no CLIENT"][0]))
+        self.deaf = self._stack.enter_context(LimitedServer(SERVER_LIMITATIONS["no CLIENT"][0]))
         servers = list(valkeys)[:2]
         self.doors = [self._stack.enter_context(Turnstile(server)) for server in servers]
         urls = [self.deaf.node.url] + [door.url.replace("127.0.0.1", "localhost") for door in self.doors]
@@ -222,10 +225,10 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
         finally:
             behind.free()
             for door in behind.doors:
-                door.heal()
+                door.clear_faults()
             freed = time.monotonic()
             outcome = waiting.result()
-        with check_of_time():
+        with timing_check():
             assert outcome.at - freed < SOON
 
 
@@ -246,12 +249,12 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
         anywhere.free()
         for door in front.doors:
             if door is not first:
-                door.heal()
+                door.clear_faults()
         freed = time.monotonic()
         outcome = waiting.result()
-        with check_of_time():
-            assert outcome.at - freed < 8 * T + E
-        first.heal()
+        with timing_check():
+            assert outcome.at - freed < 8 * FAULT_TIMEOUT + E
+        first.clear_faults()
 
 
 def test_a_quorum_that_becomes_free_is_taken_beside_a_stale_token(five: Deployment) -> None:
@@ -259,12 +262,12 @@ def test_a_quorum_that_becomes_free_is_taken_beside_a_stale_token(five: Deployme
     first, second, third, *rest = five.in_order()
     five.take()
     waiting = five.waiter()
-    tries = settled(lambda: calls(first, "SET"))
+    tries = stable_count(lambda: command_calls(first, "SET"))
     for node in second, third:
         raw(node, "DEL", NAME)
-    looks = five.looks()
-    eventually(lambda: five.looks() > looks)
-    assert calls(first, "SET") == tries
+    ttl_query_count = five.ttl_query_count()
+    eventually(lambda: five.ttl_query_count() > ttl_query_count)
+    assert command_calls(first, "SET") == tries
     raw(rest[-1], "DEL", NAME)
     freed = time.monotonic()
     assert waiting.result().at - freed < SOON
@@ -275,14 +278,14 @@ def test_two_nodes_are_empty(five: Deployment) -> None:
     """The holder has three of five nodes. The waiter is refused, and does not flood the nodes."""
     for free in (five.in_order()[:2], five.in_order()[3:]):
         held = [node for node in five.servers if node not in free]
-        with Stranger(held) as holder:
+        with OtherClient(held) as holder:
             holder.ask(["SET", NAME, "x", "PX", 20_000])
             waiting = InBackground(lambda: take_and_release(five.lock()))
             time.sleep(1)
             assert waiting.is_alive()
-            before = [calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
+            before = [command_calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
             time.sleep(0.5)
-            after = [calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
+            after = [command_calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five.servers]
             assert max(new - old for old, new in zip(before, after, strict=True)) <= 20
             assert waiting.is_alive()
             for node in free:  # attempts are undone at once

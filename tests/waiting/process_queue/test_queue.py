@@ -14,73 +14,75 @@ from redbolt._base.clock import now_ns
 from redbolt._waiting import wait_loop
 from redbolt.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
-from tests.support.actors import each_way, each_way_and_loop
+from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually
+from tests.support.deployments import NAME, Deployment, command_calls, stable_count
 from tests.support.monitor import Monitor
-from tests.support.programs import expect, finish, program, tell
+from tests.support.programs import expect, finish, program, send_line
 from tests.support.requests import InBackground
-from tests.support.time_checks import check_of_time
-from tests.support.waiters import Holder, Stay, Waiters, count_writes, nothing_left, token_on
-from tests.support.waiting import NAME, Deployment, calls, settled
+from tests.support.timing_checks import timing_check
+from tests.support.waiters import HeldSection, Holder, Waiters, assert_no_keys_left, token_on, write_names
 
 # ---- the order ----
 
 
-@each_way_and_loop
-def test_first_come_first_served(deployment: Deployment, line: Waiters) -> None:
+@each_api_and_loop
+def test_first_come_first_served(deployment: Deployment, waiters: Waiters) -> None:
     """At most ``max_handoffs`` waiters in a row are handed the lock; the next one asks the servers."""
     deployment.take()
-    line.join_all(range(30))
-    assert line.size == 30
+    waiters.join_all(range(30))
+    assert waiters.size == 30
     deployment.free()
-    assert line.end() == [True] * 30
-    assert line.served == list(range(30))
+    assert waiters.end() == [True] * 30
+    assert waiters.served == list(range(30))
 
 
 def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None:
     """The key is free at that moment, and the waiter has not woken up yet."""
     lock = deployment.lock(max_handoffs=0)
     for number in range(10):
-        line = Waiters(lambda: deployment.lock(max_handoffs=0))
+        waiters = Waiters(lambda: deployment.lock(max_handoffs=0))
         lock.acquire()
-        line.join(number)
+        waiters.join(number)
         lock.release()
         lock.acquire()
-        assert line.served == [number]
+        assert waiters.served == [number]
         lock.release()
-        line.end()
-    nothing_left(deployment.servers)
+        waiters.end()
+    assert_no_keys_left(deployment.servers)
 
 
 @pytest.mark.usefixtures("untimed_turns")
 def test_only_the_first_talks_to_the_servers(
-    deployment: Deployment, line: Waiters, monkeypatch: pytest.MonkeyPatch
+    deployment: Deployment, waiters: Waiters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wait_loop, "HAND_OFF_WAIT_NS", 10**10)  # so that a slow machine causes no requests
     deployment.take()
     first = deployment.in_order()[0]
-    looks = calls(first, "PTTL") + 2  # two are part of joining the queue on the server
-    line.join(0)
-    eventually(lambda: calls(first, "PTTL") > looks, what="it has asked for the life of the key")
+    ttl_query_count = command_calls(first, "PTTL") + 2  # two are part of joining the queue on the server
+    waiters.join(0)
+    eventually(
+        lambda: command_calls(first, "PTTL") > ttl_query_count, what="it has asked for the life of the key"
+    )
     with Monitor(first) as monitor:
-        line.join_all(range(1, 20))
+        waiters.join_all(range(1, 20))
         assert threading.Event().wait(0.05) is False  # enough time for them to send something
-        assert "acquire" not in count_writes(monitor.seen())
+        assert "acquire" not in write_names(monitor.seen())
         deployment.free()
-        line.end()
+        waiters.end()
         # One waiter acquires the lock from the servers. They are freed one after the other, so it may need
         # several attempts. The others are handed the lock, at most 16 in a row.
-        told = count_writes(monitor.seen())
+        told = write_names(monitor.seen())
         takes = told.count("acquire")
         assert takes <= (7 if deployment.lock_type == "RedLock" else 3)
 
 
-def test_different_names_have_different_lines(deployment: Deployment, line: Waiters) -> None:
+def test_different_names_have_different_lines(deployment: Deployment, waiters: Waiters) -> None:
     deployment.take()
-    line.join(0)
+    waiters.join(0)
     other = deployment.lock("other")
     assert other.acquire(blocking=False)
-    assert other._wait_queue is not line.queue
+    assert other._wait_queue is not waiters.queue
     other.release()
     deployment.free()
 
@@ -100,105 +102,109 @@ def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey
 
 @pytest.mark.parametrize("position", [0, 1, 2, 4])
 def test_a_waiter_that_times_out_leaves_the_queue(
-    deployment: Deployment, line: Waiters, position: int
+    deployment: Deployment, waiters: Waiters, position: int
 ) -> None:
     """As the first; as the second, which is the stall checker; in the middle; at the end."""
     deployment.take()
     patience = 0.1 * SLACK
     for number in range(5):
         if number == position:
-            impatient = line.join(number, blocking_timeout=patience)
+            impatient = waiters.join(number, blocking_timeout=patience)
         else:
-            line.join(number)
+            waiters.join(number)
     started = now_ns()
     assert impatient.result() is False
     assert now_ns() - started < (patience + 5 * SLACK) * 1e9
-    assert line.size == 4
-    line.listens()
+    assert waiters.size == 4
+    waiters.wait_until_listening()
     deployment.free()
-    line.end()
-    assert line.served == [number for number in range(5) if number != position]
+    waiters.end()
+    assert waiters.served == [number for number in range(5) if number != position]
 
 
-def test_timeouts_during_hand_offs_do_not_affect_other_waiters(deployment: Deployment, line: Waiters) -> None:
+def test_timeouts_during_hand_offs_do_not_affect_other_waiters(
+    deployment: Deployment, waiters: Waiters
+) -> None:
     """Every third waiter has a short timeout. All others acquire the lock, and none does so twice."""
     deployment.take()
     for number in range(24):
-        line.join(number, blocking_timeout=0.003 * (1 + number) if number % 3 == 0 else None)
+        waiters.join(number, blocking_timeout=0.003 * (1 + number) if number % 3 == 0 else None)
     deployment.free()
-    results = line.end()
-    assert line.served == [number for number in range(24) if results[number]]
+    results = waiters.end()
+    assert waiters.served == [number for number in range(24) if results[number]]
     assert all(results[number] for number in range(24) if number % 3)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("sentinel_leaves", [False, True])
 def test_an_unaware_first_one_is_woken_when_nothing_moves(
-    deployment: Deployment, line: Waiters, sentinel_leaves: bool, monkeypatch: pytest.MonkeyPatch
+    deployment: Deployment, waiters: Waiters, sentinel_leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
     patience = 0.3 * SLACK
     for module in ("wait_loop", "queue"):
         monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(patience * 1e9))
-    holder, stay = Holder(deployment.lock()), Stay()
-    line.join(0, inside=stay)
-    line.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)
-    line.join(2)
-    holder.let_go().result()
+    holder, stay = Holder(deployment.lock()), HeldSection()
+    waiters.join(0, inside=stay)
+    waiters.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)
+    waiters.join(2)
+    holder.start_release().result()
     stay.inside()
-    line.join(3, blocking_timeout=0.15 * SLACK if sentinel_leaves else None)
-    eventually(lambda: line.queue.stall_checker is not None, what="somebody watches")
-    line.join(4)
+    waiters.join(3, blocking_timeout=0.15 * SLACK if sentinel_leaves else None)
+    eventually(lambda: waiters.queue.stall_checker is not None, what="somebody watches")
+    waiters.join(4)
     stay.leave()
-    eventually(lambda: line.served == [0, 1])
-    with check_of_time():
-        assert line.queue.known_first is not line.queue.waiters[0]
-    results = line.end()
-    with check_of_time():
+    eventually(lambda: waiters.served == [0, 1])
+    with timing_check():
+        assert waiters.queue.known_first is not waiters.queue.waiters[0]
+    results = waiters.end()
+    with timing_check():
         assert results == [True, True, True, not sentinel_leaves, True]
-    assert line.served == [number for number in range(5) if results[number]]
+    assert waiters.served == [number for number in range(5) if results[number]]
 
 
 @pytest.mark.timing
-def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, line: Waiters) -> None:
+def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, waiters: Waiters) -> None:
     """Several holders in a row never release the lock."""
     deployment.take(round(100 * SLACK))
     for number in range(3):
-        line.join(number, deployment.lock(timeout=0.1 * SLACK), keep=True)
-    line.join(3)
-    assert line.end() == [True] * 4
-    with check_of_time():
-        assert line.served == [0, 1, 2, 3]
+        waiters.join(number, deployment.lock(timeout=0.1 * SLACK), keep=True)
+    waiters.join(3)
+    assert waiters.end() == [True] * 4
+    with timing_check():
+        assert waiters.served == [0, 1, 2, 3]
 
 
-@each_way
-def test_a_moved_clock_wakes_those_whose_time_is_over(deployment: Deployment, line: Waiters, clock) -> None:
+@each_api
+def test_a_moved_clock_wakes_those_whose_time_is_over(
+    deployment: Deployment, waiters: Waiters, clock
+) -> None:
     """Nothing else wakes them."""
     deployment.take(200_000)
     for number, patience in enumerate([500.0, 100.0, 100.0, 500.0]):
         lock = deployment.lock(timeout=10_000, node_timeout=2000)  # a request may be under way at the jump
-        line.join(number, lock, blocking_timeout=patience)
-    line.listens()
+        waiters.join(number, lock, blocking_timeout=patience)
+    waiters.wait_until_listening()
     clock(101)
-    assert [thread.result(5) for thread in line.threads[1:3]] == [False] * 2
-    assert line.size == 2
+    assert [thread.result(5) for thread in waiters.threads[1:3]] == [False] * 2
+    assert waiters.size == 2
     deployment.free()
-    assert line.end() == [True, False, False, True]
-    nothing_left(deployment.servers)  # before the clock is reset
+    assert waiters.end() == [True, False, False, True]
+    assert_no_keys_left(deployment.servers)  # before the clock is reset
 
 
-def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, line: Waiters, clock) -> None:
+def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, waiters: Waiters, clock) -> None:
     """This includes waiters that become first only then, and have not asked the servers themselves."""
     for _ in range(5):
         deployment.take(20_000_000)
         for number in range(6):
             # A request may be under way at the jump, and must not time out.
-            line.join(number, deployment.lock(timeout=10_000, node_timeout=2000), blocking_timeout=100.0)
-        line.listens()
+            waiters.join(number, deployment.lock(timeout=10_000, node_timeout=2000), blocking_timeout=100.0)
+        waiters.wait_until_listening()
         clock(101)
-        assert line.end() == [False] * 6
+        assert waiters.end() == [False] * 6
         deployment.free()
-        nothing_left(deployment.servers)  # before the next jump makes an unsent undo expire
+        assert_no_keys_left(deployment.servers)  # before the next jump makes an unsent undo expire
 
 
 # ---- waiters with special arguments ----
@@ -208,56 +214,56 @@ def tries(deployment: Deployment) -> int:
     """How many attempts have reached the servers, once none is in progress."""
     # Servers that reply after the request is decided also get an undo, which is a script.
     names = ("evalsha", "eval") if deployment.lock_type == "ReentrantLock" else ("set",)
-    return settled(lambda: sum(calls(server, *names) for server in deployment.servers))
+    return stable_count(lambda: sum(command_calls(server, *names) for server in deployment.servers))
 
 
-def test_a_queued_waiter_counts_each_pause_as_an_attempt(deployment: Deployment, line: Waiters) -> None:
+def test_a_queued_waiter_counts_each_pause_as_an_attempt(deployment: Deployment, waiters: Waiters) -> None:
     deployment.take()
-    line.join(0)
-    counting = line.join(1, deployment.lock(retry=Retry(3, 0.05)))
-    last = line.join(2)
-    line.listens()
+    waiters.join(0)
+    counting = waiters.join(1, deployment.lock(retry=Retry(3, 0.05)))
+    last = waiters.join(2)
+    waiters.wait_until_listening()
     before = tries(deployment)
     assert counting.result() is False
     assert tries(deployment) == before
     deployment.free()
     assert last.result()
-    assert line.served == [0, 2]
+    assert waiters.served == [0, 2]
 
 
-def test_one_with_a_number_of_tries_is_handed_the_lock(deployment: Deployment, line: Waiters) -> None:
+def test_one_with_a_number_of_tries_is_handed_the_lock(deployment: Deployment, waiters: Waiters) -> None:
     with deployment.lock():
-        line.join(0, deployment.lock(retry=Retry(1000, 0.05)))
-        line.join(1, deployment.lock(retry=Retry(1000, 0.05)))
-    assert line.end() == [True, True]
-    assert line.served == [0, 1]
+        waiters.join(0, deployment.lock(retry=Retry(1000, 0.05)))
+        waiters.join(1, deployment.lock(retry=Retry(1000, 0.05)))
+    assert waiters.end() == [True, True]
+    assert waiters.served == [0, 1]
 
 
-def test_one_with_a_number_of_tries_at_the_head(deployment: Deployment, line: Waiters) -> None:
+def test_one_with_a_number_of_tries_at_the_head(deployment: Deployment, waiters: Waiters) -> None:
     """It uses up its attempts, and then the next waiter is the first."""
     deployment.take()
-    counting = line.join(0, deployment.lock(retry=Retry(3, 0.02)))
-    line.join(1)
+    counting = waiters.join(0, deployment.lock(retry=Retry(3, 0.02)))
+    waiters.join(1)
     assert counting.result() is False
-    line.listens()
+    waiters.wait_until_listening()
     deployment.free()
-    line.end()
-    assert line.served == [1]
+    waiters.end()
+    assert waiters.served == [1]
 
 
-def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, line: Waiters) -> None:
+def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, waiters: Waiters) -> None:
     """The lock is released to the servers instead, and the waiter acquires it there with its own token."""
     holder = deployment.lock()
     holder.acquire()
     seen: list[bytes | None] = []
-    line.join(0, inside=lambda lock: seen.append(token_on(deployment.servers[0])), token="my own: 1")
-    line.join(1)
-    line.join(2, token="my own: 2")
+    waiters.join(0, inside=lambda lock: seen.append(token_on(deployment.servers[0])), token="my own: 1")
+    waiters.join(1)
+    waiters.join(2, token="my own: 2")
     with Monitor(deployment.servers[0]) as monitor:
         holder.release()
-        line.end()
-        told = count_writes(monitor.seen())
-    assert line.served == [0, 1, 2]
+        waiters.end()
+        told = write_names(monitor.seen())
+    assert waiters.served == [0, 1, 2]
     assert seen == [b"my own: 1"]
     assert told.count("hand off") == 1  # from waiter 0 to waiter 1
     assert told.count("release") >= 3
@@ -265,18 +271,18 @@ def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, lin
 
 @pytest.mark.parametrize("arguments", [{"blocking": False}, {"blocking_timeout": 0}])
 def test_a_nonblocking_acquire_does_not_join_the_queue(
-    deployment: Deployment, line: Waiters, arguments: Any
+    deployment: Deployment, waiters: Waiters, arguments: Any
 ) -> None:
     deployment.take()
-    line.join_all(range(3))
-    line.listens()
+    waiters.join_all(range(3))
+    waiters.wait_until_listening()
     before = tries(deployment)
     assert deployment.lock().acquire(**arguments) is False
     assert tries(deployment) == before + len(deployment.servers)
-    assert line.size == 3
+    assert waiters.size == 3
     deployment.free()
-    line.end()
-    assert line.served == [0, 1, 2]
+    waiters.end()
+    assert waiters.served == [0, 1, 2]
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
@@ -284,31 +290,31 @@ def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_
     """With ``thread_local=False`` the object has one lease: that of the current holder."""
     with Deployment(lock_type, engine_kind, list(valkeys)) as deployment:
         lock = deployment.lock(thread_local=False)
-        line = Waiters(lambda: lock)
+        waiters = Waiters(lambda: lock)
         lock.acquire()
         first = lock.lease
         seen: list[Lease | None] = []
-        line.join_all(range(5), inside=lambda lock: seen.append(lock.lease))
+        waiters.join_all(range(5), inside=lambda lock: seen.append(lock.lease))
         lock.release()
-        assert line.end() == [True] * 5
-        assert line.served == [0, 1, 2, 3, 4]
+        assert waiters.end() == [True] * 5
+        assert waiters.served == [0, 1, 2, 3, 4]
         assert len({lease.token for lease in [first, *seen] if lease is not None}) == 6
         assert lock.lease is None
         with pytest.raises(LockNotOwned):
             lock.release()
-        nothing_left(deployment.servers)
+        assert_no_keys_left(deployment.servers)
 
 
-@each_way
+@each_api
 def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Deployment) -> None:
     lock = deployment.lock()
-    line = Waiters(lambda: lock)
+    waiters = Waiters(lambda: lock)
     lock.acquire()
-    line.join_all(range(5))
+    waiters.join_all(range(5))
     lock.release()
-    assert line.end() == [True] * 5
-    assert line.served == [0, 1, 2, 3, 4]
-    nothing_left(deployment.servers)
+    assert waiters.end() == [True] * 5
+    assert waiters.served == [0, 1, 2, 3, 4]
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- updates ----
@@ -343,7 +349,7 @@ def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renew
     assert counter == threads * rounds
     assert Counter(order) == dict.fromkeys(range(threads), rounds)
     assert deployment.lock()._wait_queue.lease is None
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)
 
 
 # ---- forks ----
@@ -351,7 +357,7 @@ def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renew
 
 def test_a_forked_child_starts_with_an_empty_queue(deployment: Deployment) -> None:
     with program(
-        "lines",
+        "local_queues",
         "in_a_child",
         lock_type=deployment.lock_type,
         urls=deployment.urls,
@@ -359,8 +365,8 @@ def test_a_forked_child_starts_with_an_empty_queue(deployment: Deployment) -> No
     ) as process:
         deployment.take()
         expect(process, "in line")
-        tell(process)
+        send_line(process)
         expect(process, "forked")
         deployment.free()
         finish(process)
-    nothing_left(deployment.servers)
+    assert_no_keys_left(deployment.servers)

@@ -19,8 +19,8 @@ from redbolt._waiting.queue import Queue
 from redbolt._waiting.waiter import Waiter
 from redbolt.lease import Lease
 from redbolt.local import LocalNode
+from tests.support.deployments import NAME
 from tests.support.requests import InBackground
-from tests.support.waiting import NAME
 
 
 class Stub(SimpleNamespace):
@@ -262,7 +262,9 @@ def test_reserving_is_interrupted(steps: Steps) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_many_who_come_and_go_while_others_hand_on(steps: Steps, seed: int, quick_switches: None) -> None:
+def test_many_who_come_and_go_while_others_hand_on(
+    steps: Steps, seed: int, frequent_thread_switches: None
+) -> None:
     """Threads join and leave at random, while another one reserves waiters, and returns them or gives them a
     lease. All waiters get out of the queue, and each lease is either accepted or undone, never both.
     """

@@ -3,13 +3,13 @@
 import pytest
 
 from redbolt._waiting import server_queue
-from tests.support.actors import WAYS
-from tests.support.rivals import Rivals
+from tests.support.actors import APIS
+from tests.support.contenders import Contenders
 
 
-@pytest.fixture(params=WAYS)
-def rivals(request, engine_kind, nodes):
-    with Rivals(request.param, engine_kind, nodes) as made:
+@pytest.fixture(params=APIS)
+def contenders(request, engine_kind, nodes):
+    with Contenders(request.param, engine_kind, nodes) as made:
         yield made
 
 

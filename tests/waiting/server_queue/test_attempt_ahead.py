@@ -16,7 +16,7 @@ from redbolt._waiting import pipelined_acquire
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.support.actors import Actors
 from tests.support.clients import eventually, raw
-from tests.support.doors import Front
+from tests.support.queue_front import QueueFront
 from tests.support.requests import InBackground
 from tests.support.round_trips import Network
 
@@ -41,13 +41,13 @@ def patient(monkeypatch):
 def front(node):
     redbolt.close()  # the queues of earlier tests remember their doors
     raw(node, "CONFIG", "RESETSTAT")
-    with Front(node.url, NAME) as made:
+    with QueueFront(node.url, NAME) as made:
         yield made
 
 
 def take_turn(front, acquire, **line):
     """Start an acquire, and move the queue on until that is next. Returns its thread."""
-    front.line_up(**line)
+    front.fill_queue(**line)
     waiter = InBackground(acquire)
     front.await_waiter()
     front.release("holder")
@@ -76,8 +76,8 @@ def at_door(front, lock):
 @pytest.mark.parametrize("turns_left", [10, 11])
 def test_a_release_opens_the_door(node, front, engine_kind, turns_left):
     lock = hot_lock(front, node.url, engine_kind)
-    front.client.zadd(front.doors[0], {"left over": 0})
-    front.client.zadd(front.doors[1], {"left over": 0})
+    front.client.zadd(front.wake_up_keys[0], {"left over": 0})
+    front.client.zadd(front.wake_up_keys[1], {"left over": 0})
     waiter = take_turn(front, lock.acquire, turns_left=turns_left)
     eventually(front.blocked)
     assert not lock.held
@@ -104,10 +104,10 @@ def test_it_waits_through_a_short_free_turn(node, front, engine_kind):
 
 
 def test_a_door_that_nobody_uses_expires(front):
-    front.line_up(zeros="00")
+    front.fill_queue(zeros="00")
     front.release("holder")
 
-    assert sorted(0 < front.client.pttl(door) <= 600 for door in front.doors) == [False, True]
+    assert sorted(0 < front.client.pttl(door) <= 600 for door in front.wake_up_keys) == [False, True]
 
 
 @pytest.mark.usefixtures("patient")
@@ -134,7 +134,7 @@ def test_an_interrupted_attempt_is_undone(node, front, engine_kind):
         eventually(front.blocked)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    front.line_up()
+    front.fill_queue()
     interrupter = InBackground(interrupt)
     with pytest.raises(KeyboardInterrupt):
         lock.acquire()
@@ -177,7 +177,7 @@ def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
     front.release("successor")
     assert waiter.result()
     lock.release()
-    assert front.pops() == 1
+    assert front.pop_count() == 1
     assert not caplog.records
 
 
@@ -199,7 +199,7 @@ def test_no_attempt_ahead(node, front, engine_kind, options, line):
 
     assert waiter.result()
     lock.release()
-    assert front.pops() == 0
+    assert front.pop_count() == 0
 
 
 def test_a_task_does_not_block_the_connection_of_its_loop(node, front, engine_kind):
@@ -208,7 +208,7 @@ def test_a_task_does_not_block_the_connection_of_its_loop(node, front, engine_ki
         stack.callback(actors.close)
         lock = redbolt.asyncio.Lock(node.url, NAME, engine=engine_kind, thread_local=False)
         for _ in range(2):
-            front.line_up()
+            front.fill_queue()
             waiter = InBackground(lambda: actors.do(lock.acquire))
             assert not front.await_waiter()
             front.release("holder")
@@ -228,7 +228,7 @@ def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_ki
         stack.callback(raw, node, "ACL", "DELUSER", "plain")
         releaser = stack.enter_context(redis.Redis.from_url(url))
         lock = hot_lock(front, url, engine_kind)
-        front.line_up()
+        front.fill_queue()
         waiter = InBackground(lock.acquire)
         assert front.await_waiter()
         front.release("holder", releaser)
@@ -236,7 +236,7 @@ def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_ki
 
         assert waiter.result()
         lock.release()
-        assert front.pops() == 0
+        assert front.pop_count() == 0
 
 
 @pytest.mark.usefixtures("patient")
@@ -265,7 +265,7 @@ def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
         front.release("successor")
         assert waiter.result()
         lock.release()
-    assert front.pops() == 1
+    assert front.pop_count() == 1
 
 
 @pytest.mark.usefixtures("patient")
@@ -295,13 +295,13 @@ def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
         eventually(lambda: len(front.client.pubsub_channels()) >= tickets - 1)
         return sale
 
-    with Network() as network, Front(valkey.url, NAME) as front, ThreadPoolExecutor(2) as pool:
+    with Network() as network, QueueFront(valkey.url, NAME) as front, ThreadPoolExecutor(2) as pool:
         url = f"redis://127.0.0.1:{network.port_for(valkey.host, valkey.port)}"
         with redis.Redis.from_url(url) as client:
             for is_warm in (False, False, True):
                 for event in (*entered.values(), *may_sell.values()):
                     event.clear()
-                front.line_up()
+                front.fill_queue()
                 sales = join("first", 3), join("second", 4)
                 front.release("holder")
                 front.release("successor")
@@ -372,10 +372,10 @@ for _ in sys.stdin:
 def process_at_door(valkey, engine_kind):
     """Another process, whose attempt waits at the server, and the front of the queue."""
     command = [sys.executable, "-c", WAITER, valkey.url, NAME, engine_kind]
-    with Front(valkey.url, NAME) as front, Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
+    with QueueFront(valkey.url, NAME) as front, Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
         try:
             for zeros in ("", "", "0"):
-                front.line_up(zeros=zeros)
+                front.fill_queue(zeros=zeros)
                 print(file=process.stdin, flush=True)
                 front.await_waiter()
                 front.release("holder")

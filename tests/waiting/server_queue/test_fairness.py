@@ -10,35 +10,35 @@ import pytest
 import redbolt
 from redbolt.local import LocalSentinels
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.contenders import QUEUED_LOCK_TYPES, WAIT_TIMEOUT, Contenders
 from tests.support.monitor import Monitor
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
-from tests.support.rivals import LIMIT, TYPES, Rivals
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
 TURN = 0.03 * SLACK
 
 
 @pytest.fixture
-def rivals(engine_kind, valkeys):
-    with Rivals("threads", engine_kind, valkeys) as made:
+def contenders(engine_kind, valkeys):
+    with Contenders("threads", engine_kind, valkeys) as made:
         yield made
 
 
 @contextmanager
-def looping(rivals, count, **options):
+def looping(contenders, count, **options):
     """So many rivals take the lock again and again. Gives the list of their turns."""
     turns, over = [], threading.Event()
 
-    def loop(rival):
+    def loop(contender):
         while not over.is_set():
-            with rival.lock:
-                turns.append(rival)
+            with contender.lock:
+                turns.append(contender)
                 over.wait(TURN)
 
-    line = [rivals.new(**options) for _ in range(count)]
-    loops = [InBackground(partial(loop, rival)) for rival in line]
+    line = [contenders.new(**options) for _ in range(count)]
+    loops = [InBackground(partial(loop, contender)) for contender in line]
     try:
         eventually(lambda: len(set(turns)) == count)
         yield turns
@@ -48,63 +48,63 @@ def looping(rivals, count, **options):
             one.result()
 
 
-def turns_waited(rival, turns):
+def turns_waited(contender, turns):
     before = len(turns)
-    rival.acquire().holds()
+    contender.acquire().wait_until_held()
     waited = len(turns) - before
-    rival.release()
+    contender.release()
     return waited
 
 
 @contextmanager
-def far(rivals):
+def far(contenders):
     """The URL of the server, 3 ms away."""
-    with FaultProxy(rivals.server) as proxy:
+    with FaultProxy(contenders.server) as proxy:
         proxy.delay(up=0.003)
         yield proxy.url
 
 
-@pytest.mark.parametrize("lock_type", [one for one in TYPES if one != "RedLock"])
-def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(rivals, lock_type):
-    rivals.lock_type = lock_type
-    with far(rivals) as url, looping(rivals, 1) as turns:
-        waited = turns_waited(rivals.new(url), turns)
-        with check_of_time():
+@pytest.mark.parametrize("lock_type", [one for one in QUEUED_LOCK_TYPES if one != "RedLock"])
+def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(contenders, lock_type):
+    contenders.lock_type = lock_type
+    with far(contenders) as url, looping(contenders, 1) as turns:
+        waited = turns_waited(contenders.new(url), turns)
+        with timing_check():
             assert waited <= 21
 
 
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "WriteLock", "Semaphore"])
-def test_a_waiter_outside_the_queue_gets_a_turn(rivals, lock_type, members):
-    rivals.lock_type = lock_type
-    with far(rivals) as url, looping(rivals, members) as turns:
-        waited = turns_waited(rivals.new(url, waiting="tracking"), turns)
-        with check_of_time():
+def test_a_waiter_outside_the_queue_gets_a_turn(contenders, lock_type, members):
+    contenders.lock_type = lock_type
+    with far(contenders) as url, looping(contenders, members) as turns:
+        waited = turns_waited(contenders.new(url, waiting="tracking"), turns)
+        with timing_check():
             assert waited <= 21 + members
 
 
-def test_two_that_loop_outside_the_queue_take_turns(rivals):
-    with looping(rivals, 2, waiting="tracking") as turns:
+def test_two_that_loop_outside_the_queue_take_turns(contenders):
+    with looping(contenders, 2, waiting="tracking") as turns:
         start = len(turns)
         eventually(lambda: len(turns) > start + 12)
-        with check_of_time():
+        with timing_check():
             assert len(set(turns[start : start + 12])) == 2
 
 
 @pytest.mark.parametrize("silent", range(3))
-def test_a_silent_node_leaves_no_lock_unused(rivals, silent):
-    rivals.lock_type = "RedLock"
-    holder, waiter = rivals.holder(), rivals.waiter(node_timeout=1)
-    rivals.nodes[silent].pause()
+def test_a_silent_node_leaves_no_lock_unused(contenders, silent):
+    contenders.lock_type = "RedLock"
+    holder, waiter = contenders.holder(), contenders.waiter(node_timeout=1)
+    contenders.nodes[silent].pause()
     try:
         holder.release()
         released = time.monotonic()
-        waiter.holds()
-        with check_of_time():
+        waiter.wait_until_held()
+        with timing_check():
             assert time.monotonic() - released < 2 * SLACK
         waiter.release()
     finally:
-        rivals.nodes[silent].resume()
+        contenders.nodes[silent].resume()
 
 
 @pytest.mark.parametrize("waiting", [None, "tracking"])
@@ -122,7 +122,7 @@ def test_a_waiter_leaves_a_primary_that_is_frozen(engine_kind, waiting):
         raw(replica, "DEL", "name")
         released = time.monotonic()
         assert waiter.result()
-        with check_of_time():
+        with timing_check():
             assert time.monotonic() - released < 2 * SLACK
         old.resume()
         redbolt.close()
@@ -154,8 +154,8 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     waiters = [InBackground(partial(wait, name, process)) for name in makers for process in "ab" * 5]
     eventually(lambda: raw(valkey, "LLEN", "redisson_lock_queue:{Fair}") == 10)
     with Monitor(valkey) as monitor:
-        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), LIMIT)
-        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), LIMIT)
+        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), WAIT_TIMEOUT)
+        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), WAIT_TIMEOUT)
     with Monitor(valkey) as monitor:
         started = time.monotonic()
         threading.Event().wait(4.5)  # the span that is measured
@@ -170,5 +170,5 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     for name in *makers, "Leader":
         # For a fair lock, a process sends three requests every 1.5 s: both ends of the span may have some.
         edge = 3 if name == "Fair" else 0
-        with check_of_time():
+        with timing_check():
             assert 0 < sum(name in words for words in seen) <= 2 * (2 * took + edge), name

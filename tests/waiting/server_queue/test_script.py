@@ -4,8 +4,8 @@ import pytest
 import redis
 
 from redbolt._redis.command_definition import source_of
+from tests.support.contenders import ENTRIES, TICKETS
 from tests.support.monitor import Monitor
-from tests.support.rivals import SLEEPERS, TICKETS
 
 MAILBOX = "redbolt_mailbox:ab"
 LATER = 9 * 10**15
@@ -33,7 +33,7 @@ class Script:
         self.source = source_of("queue")
 
     def run(self, *arguments):
-        return self.client.eval(self.source, 3, "name", TICKETS, SLEEPERS, *arguments)
+        return self.client.eval(self.source, 3, "name", TICKETS, ENTRIES, *arguments)
 
     def join(self, ticket, arrival=""):
         """Returns the arrival."""
@@ -46,18 +46,18 @@ class Script:
     def line_up(self, place=PLACE, turn=TURN):
         """The holder has deleted the key, and two wait. The place of "next" is the given one."""
         self.client.zadd(TICKETS, {"holder": 1, "next": 2, "last": 3})
-        self.client.hset(SLEEPERS, mapping={"holder": PLACE, "next": place, "last": PLACE, "turn": turn})
+        self.client.hset(ENTRIES, mapping={"holder": PLACE, "next": place, "last": PLACE, "turn": turn})
 
     def now(self):
         seconds, micros = self.client.time()
         return seconds * 10**6 + micros
 
     def set_life(self, life_ms):
-        for key in (TICKETS, SLEEPERS):
+        for key in (TICKETS, ENTRIES):
             self.client.pexpire(key, life_ms)
 
     def lives_ms(self):
-        return [self.client.pttl(key) for key in (TICKETS, SLEEPERS)]
+        return [self.client.pttl(key) for key in (TICKETS, ENTRIES)]
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_the_usual_leave_reserves_the_lock_with_few_commands(script, nodes):
         assert script.run("leave", "holder") == 1
         assert commands_of(monitor) == "ZREM HDEL ZRANGE TIME HGET HGET SET PUBLISH HSET"
 
-    remaining, since, ends, served = script.client.hget(SLEEPERS, "turn").split()
+    remaining, since, ends, served = script.client.hget(ENTRIES, "turn").split()
     assert (remaining, since, served) == (b"4", b"1", b"next")
     assert before <= int(ends) - 60_000_000 <= script.now()
     assert script.client.get("name") == b"next"
@@ -124,7 +124,7 @@ def test_the_usual_join_takes_a_place_with_few_commands(script, nodes):
         assert commands_of(monitor) == "PTTL PTTL TIME ZADD HSET"
 
     assert before <= arrival <= script.now()
-    assert script.client.hget(SLEEPERS, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
+    assert script.client.hget(ENTRIES, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
 
 
 @pytest.mark.parametrize("ttl_ms", [500, 600, 800])
@@ -163,9 +163,9 @@ def test_times_are_whole_where_a_format_has_32_bits(script):
     script.run("leave", "holder")
     arrival = int(script.join("new"))
 
-    ends = int(script.client.hget(SLEEPERS, "turn").split()[2])
+    ends = int(script.client.hget(ENTRIES, "turn").split()[2])
     assert before <= ends - 60_000_000 <= arrival <= script.now()
-    assert script.client.hget(SLEEPERS, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
+    assert script.client.hget(ENTRIES, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
 
 
 def test_a_confirmation_renews_the_expiry(script):
@@ -186,7 +186,7 @@ def test_a_newcomer_renews_an_expiry_that_is_near(script):
     assert min(script.lives_ms()) > 90_000
 
 
-@pytest.mark.parametrize("evicted", [TICKETS, SLEEPERS], ids=["tickets", "places"])
+@pytest.mark.parametrize("evicted", [TICKETS, ENTRIES], ids=["tickets", "places"])
 def test_a_key_that_was_evicted_gets_an_expiry_again(script, evicted):
     script.line_up()
     script.set_life(90_000)

@@ -6,9 +6,9 @@ import pytest
 
 import redbolt
 from redbolt._waiting.lock_registry import STREAK_HOLDS
-from tests.support.actors import WAYS
+from tests.support.actors import APIS
+from tests.support.contenders import Contenders
 from tests.support.proxy import FaultProxy
-from tests.support.rivals import Rivals
 
 TRIES = {
     "not blocking": ({}, {"blocking": False}),
@@ -18,9 +18,9 @@ TRIES = {
 }
 
 
-@pytest.fixture(params=WAYS)
-def rivals(request, engine_kind, valkeys):
-    with Rivals(request.param, engine_kind, valkeys) as made:
+@pytest.fixture(params=APIS)
+def contenders(request, engine_kind, valkeys):
+    with Contenders(request.param, engine_kind, valkeys) as made:
         made.name = uuid.uuid4().hex  # the turns of an earlier test would count towards the run
         yield made
 
@@ -37,19 +37,19 @@ def begin_last_turn_of_run(holder, clock):
     ("lock_type", "way"),
     [*[("Lock", way) for way in TRIES], ("ReentrantLock", "not blocking"), ("Semaphore", "not blocking")],
 )
-def test_after_a_run_the_waiter_in_the_queue_goes_first(rivals, clock, lock_type, way):
+def test_after_a_run_the_waiter_in_the_queue_goes_first(contenders, clock, lock_type, way):
     settings, arguments = TRIES[way]
-    rivals.lock_type = lock_type
-    holder = rivals.new(**settings)
+    contenders.lock_type = lock_type
+    holder = contenders.new(**settings)
     begin_last_turn_of_run(holder, clock)
-    with FaultProxy(rivals.server) as proxy:
-        waiter = rivals.waiter(url=proxy.url)
+    with FaultProxy(contenders.server) as proxy:
+        waiter = contenders.waiter(url=proxy.url)
         proxy.delay(up=0.15)  # longer than any pause of the holder, so the waiter wins no race
 
         holder.release()
         assert not holder.do(lambda: holder.lock.acquire(**arguments))
 
-        waiter.holds()
+        waiter.wait_until_held()
         proxy.delay(up=0)
         waiter.release()
     assert holder.do(lambda: holder.lock.acquire(blocking=False))
@@ -57,11 +57,13 @@ def test_after_a_run_the_waiter_in_the_queue_goes_first(rivals, clock, lock_type
 
 
 @pytest.mark.parametrize("rights", ["~*", "~{name}"])
-def test_after_a_run_a_lock_that_nobody_wants_is_acquired(rivals, clock, rights):
+def test_after_a_run_a_lock_that_nobody_wants_is_acquired(contenders, clock, rights):
     """Also by a user who may not read the queue."""
-    rivals.ask("ACL", "SETUSER", "loop", "reset", "on", ">secret", rights.format(name=rivals.name), "+@all")
-    holder = rivals.new(rivals.url.replace("//", "//loop:secret@"))
+    contenders.ask(
+        "ACL", "SETUSER", "loop", "reset", "on", ">secret", rights.format(name=contenders.name), "+@all"
+    )
+    holder = contenders.new(contenders.url.replace("//", "//loop:secret@"))
     for _ in range(2):
         begin_last_turn_of_run(holder, clock)
         holder.release()
-    rivals.ask("ACL", "DELUSER", "loop")
+    contenders.ask("ACL", "DELUSER", "loop")

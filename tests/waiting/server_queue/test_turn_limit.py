@@ -7,16 +7,16 @@ import pytest
 import redbolt
 from redbolt._waiting import key_watch, turn_limits
 from tests.support.clients import eventually
-from tests.support.rivals import LIMIT
-from tests.support.waiting import calls
+from tests.support.contenders import WAIT_TIMEOUT
+from tests.support.deployments import command_calls
 
 pytestmark = pytest.mark.usefixtures("only_messages")
 MS = 1_000_000
 
 
-def colleague_of(rivals, holder):
+def colleague_of(contenders, holder):
     """Another thread or task of the holder's process, waiting for the same lock."""
-    colleague = rivals.new()
+    colleague = contenders.new()
     colleague.lock = holder.lock
     waiters = holder.lock._wait_queue.waiters
     before = len(waiters)
@@ -25,110 +25,116 @@ def colleague_of(rivals, holder):
     return colleague
 
 
-def queued_holder(rivals, begin=lambda rival: rival.acquire(), **options):
-    before = rivals.new().acquire().holds()
-    holder = begin(rivals.new(**options))
-    rivals.listed(1)
+def queued_holder(contenders, begin=lambda contender: contender.acquire(), **options):
+    before = contenders.new().acquire().wait_until_held()
+    holder = begin(contenders.new(**options))
+    contenders.wait_for_tickets(1)
     before.release()
-    holder.got.result(LIMIT)
+    holder.acquisition.result(WAIT_TIMEOUT)
     return holder
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock", "ReentrantLock"])
 @pytest.mark.parametrize("max_handoffs", [16, 17])
 def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
-    rivals, clock, monkeypatch, lock_type, max_handoffs
+    contenders, clock, monkeypatch, lock_type, max_handoffs
 ):
     monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)  # a busy machine has long round trips
-    rivals.lock_type = lock_type
-    holder = queued_holder(rivals, max_handoffs=max_handoffs)
-    other = rivals.waiter()
-    colleague = colleague_of(rivals, holder)
+    contenders.lock_type = lock_type
+    holder = queued_holder(contenders, max_handoffs=max_handoffs)
+    other = contenders.waiter()
+    colleague = colleague_of(contenders, holder)
     clock(0.04)
-    rivals.serve(holder, *((other, colleague) if max_handoffs == 16 else (colleague, other)))
+    contenders.assert_served_in_order(
+        holder, *((other, colleague) if max_handoffs == 16 else (colleague, other))
+    )
 
 
-def test_a_long_transaction_ends_the_turn(rivals, clock, monkeypatch):
+def test_a_long_transaction_ends_the_turn(contenders, clock, monkeypatch):
     monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
-    holder = queued_holder(rivals, rivals.transaction)
-    holder.do(lambda: holder.got.result().__setitem__("{name}stock", 1))
-    other = rivals.waiter()
-    colleague = colleague_of(rivals, holder)
+    holder = queued_holder(contenders, contenders.transaction)
+    holder.do(lambda: holder.acquisition.result().__setitem__("{name}stock", 1))
+    other = contenders.waiter()
+    colleague = colleague_of(contenders, holder)
     clock(0.04)
     holder.commit()
-    rivals.serve(other, colleague)
+    contenders.assert_served_in_order(other, colleague)
 
 
-def waiting_process(rivals, count, begin=lambda rival: rival.acquire(), **options):
+def waiting_process(contenders, count, begin=lambda contender: contender.acquire(), **options):
     """Return so many callers of one process, which all waited when the first of them got the lock."""
-    before = rivals.new().acquire().holds()
-    first = begin(rivals.new(**options))
-    rivals.listed(1)
-    callers = [first, *(colleague_of(rivals, first) for _ in range(count - 1))]
+    before = contenders.new().acquire().wait_until_held()
+    first = begin(contenders.new(**options))
+    contenders.wait_for_tickets(1)
+    callers = [first, *(colleague_of(contenders, first) for _ in range(count - 1))]
     before.release()
-    first.got.result(LIMIT)
+    first.acquisition.result(WAIT_TIMEOUT)
     return callers
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock", "ReentrantLock"])
 @pytest.mark.parametrize(("max_handoffs", "served"), [(16, 3), (1, 2), (0, 1)])
 def test_a_long_turn_serves_earlier_waiters_up_to_max_handoffs_but_no_later_arrival(
-    rivals, clock, monkeypatch, lock_type, max_handoffs, served
+    contenders, clock, monkeypatch, lock_type, max_handoffs, served
 ):
     monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
-    rivals.lock_type = lock_type
-    callers = waiting_process(rivals, 3, max_handoffs=max_handoffs)
-    other = rivals.waiter()
-    callers.append(colleague_of(rivals, callers[0]))
+    contenders.lock_type = lock_type
+    callers = waiting_process(contenders, 3, max_handoffs=max_handoffs)
+    other = contenders.waiter()
+    callers.append(colleague_of(contenders, callers[0]))
     clock(0.04)
-    rivals.serve(*callers[:served], other, *callers[served:])
+    contenders.assert_served_in_order(*callers[:served], other, *callers[served:])
 
 
-def test_a_long_transaction_hands_off_to_a_caller_that_waited_when_the_turn_began(rivals, clock, monkeypatch):
+def test_a_long_transaction_hands_off_to_a_caller_that_waited_when_the_turn_began(
+    contenders, clock, monkeypatch
+):
     monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
-    holder, colleague = waiting_process(rivals, 2, rivals.transaction)
-    holder.do(lambda: holder.got.result().__setitem__("{name}stock", 1))
-    other = rivals.waiter()
+    holder, colleague = waiting_process(contenders, 2, contenders.transaction)
+    holder.do(lambda: holder.acquisition.result().__setitem__("{name}stock", 1))
+    other = contenders.waiter()
     clock(0.04)
     holder.commit()
-    rivals.serve(colleague, other)
+    contenders.assert_served_in_order(colleague, other)
 
 
-def assert_no_attempt_during_the_hold(rivals, queue, tries):
+def assert_no_attempt_during_the_hold(contenders, queue, tries):
     """Wait until the process's first waiter tracks the key, and check that it has made no attempt. An attempt
     that crosses the holder's release would overtake the other processes.
     """
     eventually(lambda: queue.known_first is not None and queue.known_first.listener is not None)
-    asked = calls(rivals.server, "PTTL")
-    eventually(lambda: calls(rivals.server, "PTTL") > asked + 1)
+    asked = command_calls(contenders.server, "PTTL")
+    eventually(lambda: command_calls(contenders.server, "PTTL") > asked + 1)
     assert queue.tries == tries
 
 
 @pytest.mark.parametrize("max_handoffs", [0, 16], ids=["after a release", "after a hand-off"])
-def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(rivals, monkeypatch, max_handoffs):
+def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(
+    contenders, monkeypatch, max_handoffs
+):
     monkeypatch.setattr(key_watch, "_QUERY_INTERVAL_NS", 10 * MS)
-    rivals.lock_type = "ReentrantLock"
-    first, second, third = waiting_process(rivals, 3, max_handoffs=max_handoffs)
+    contenders.lock_type = "ReentrantLock"
+    first, second, third = waiting_process(contenders, 3, max_handoffs=max_handoffs)
     queue = first.lock._wait_queue
     first.release()
-    second.holds()
+    second.wait_until_held()
     tries = queue.tries
-    assert_no_attempt_during_the_hold(rivals, queue, tries)
+    assert_no_attempt_during_the_hold(contenders, queue, tries)
 
     second.do(lambda: second.lock.extend(1))  # changes the key, as a hand-off does
-    assert_no_attempt_during_the_hold(rivals, queue, tries)
-    rivals.serve(second, third)
+    assert_no_attempt_during_the_hold(contenders, queue, tries)
+    contenders.assert_served_in_order(second, third)
 
 
-def test_the_turn_is_longer_on_a_distant_server(rivals, clock):
-    holder = queued_holder(rivals)
+def test_the_turn_is_longer_on_a_distant_server(contenders, clock):
+    holder = queued_holder(contenders)
     ticket = holder.lock._wait_queue.ticket
     assert ticket.round_trip_ns > 0
     ticket.round_trip_ns = 10_000 * MS
-    other = rivals.waiter()
-    colleague = colleague_of(rivals, holder)
+    other = contenders.waiter()
+    colleague = colleague_of(contenders, holder)
     clock(0.04)
-    rivals.serve(holder, colleague, other)
+    contenders.assert_served_in_order(holder, colleague, other)
 
 
 def test_one_late_reply_barely_lengthens_the_turn():

@@ -14,22 +14,22 @@ from tests.lock.family.test_permissions import (
     has_command,
 )
 from tests.support.clients import eventually
+from tests.support.contenders import WAIT_TIMEOUT
 from tests.support.proxy import FaultProxy
-from tests.support.rivals import LIMIT
 from tests.support.twemproxy import sharding_proxy
 
 LOCK_TYPES = ["Lock", "ReentrantLock", "WriteLock", "Semaphore", "PlainSemaphore"]
 
 
 @pytest.fixture
-def permit(rivals):
+def permit(contenders):
     def permit(*rights):
-        known = [right for right in rights if right[0] != "+" or has_command(rivals.server, right[1:])]
-        rivals.ask("ACL", "SETUSER", "clerk", "reset", "on", ">secret", *known)
-        rivals.url = rivals.url.replace("//", "//clerk:secret@")
+        known = [right for right in rights if right[0] != "+" or has_command(contenders.server, right[1:])]
+        contenders.ask("ACL", "SETUSER", "clerk", "reset", "on", ">secret", *known)
+        contenders.url = contenders.url.replace("//", "//clerk:secret@")
 
     yield permit
-    rivals.ask("ACL", "DELUSER", "clerk")
+    contenders.ask("ACL", "DELUSER", "clerk")
 
 
 def least(lock_type):
@@ -37,28 +37,28 @@ def least(lock_type):
     return [*HANDSHAKE_COMMANDS, *(f"+{name}" for name in COMMANDS[lock_type]), *ACL_PATTERNS[lock_type]]
 
 
-def waits_without_queue(rivals, holder, api="tracking"):
-    waiter = rivals.new().acquire()
+def waits_without_queue(contenders, holder, api="tracking"):
+    waiter = contenders.new().acquire()
     lock = getattr(waiter.lock, "_lock", waiter.lock)
     eventually(lambda: lock.waiting == api and re.search("no queue|not know or permit", lock.waiting.reason))
-    rivals.serve(holder, waiter)
+    contenders.assert_served_in_order(holder, waiter)
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_the_least_rights(rivals, permit, lock_type):
-    rivals.lock_type = lock_type
+def test_the_least_rights(contenders, permit, lock_type):
+    contenders.lock_type = lock_type
     permit(*least(lock_type))
-    waits_without_queue(rivals, rivals.new().acquire().holds())
+    waits_without_queue(contenders, contenders.new().acquire().wait_until_held())
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_the_documented_rights_for_the_queue(rivals, permit, lock_type, only_messages):
-    rivals.lock_type = lock_type
+def test_the_documented_rights_for_the_queue(contenders, permit, lock_type, only_messages):
+    contenders.lock_type = lock_type
     [row] = re.findall(r"^\| the optional \[waiter queue.*?\|(.*)", PERMISSIONS_PAGE.read_text(), re.M)
     permit(
         *least(lock_type), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row))
     )
-    rivals.serve(rivals.holder(), rivals.waiter(), rivals.waiter())
+    contenders.assert_served_in_order(contenders.holder(), contenders.waiter(), contenders.waiter())
 
 
 @pytest.mark.parametrize(
@@ -77,39 +77,40 @@ def test_the_documented_rights_for_the_queue(rivals, permit, lock_type, only_mes
         "-client|tracking",
     ],
 )
-def test_partial_rights(rivals, permit, lack):
-    holder = rivals.holder()
+def test_partial_rights(contenders, permit, lack):
+    holder = contenders.holder()
     permit("allcommands", "~*", "&*", lack)
-    waits_without_queue(rivals, holder, "polling" if "tracking" in lack else "tracking")
+    waits_without_queue(contenders, holder, "polling" if "tracking" in lack else "tracking")
 
 
 @pytest.mark.optional
 @pytest.mark.gate
-def test_a_sharding_proxy(rivals, tmp_path):
-    with sharding_proxy(rivals.nodes, tmp_path) as rivals.url:
-        holder, *waiters = everybody = [rivals.new() for _ in range(3)]
-        for number, rival in enumerate(everybody * 2):  # the proxy hangs up on deletes that it does not know
+def test_a_sharding_proxy(contenders, tmp_path):
+    with sharding_proxy(contenders.nodes, tmp_path) as contenders.url:
+        holder, *waiters = everybody = [contenders.new() for _ in range(3)]
+        # The proxy hangs up on deletes that it does not know.
+        for number, contender in enumerate(everybody * 2):
             with (
                 suppress(redbolt.ReleaseUnconfirmed),
-                redbolt.Lock(rival.url, f"{number}", engine=rivals.engine_kind),
+                redbolt.Lock(contender.url, f"{number}", engine=contenders.engine_kind),
             ):
                 pass
-        holder.acquire().holds()
+        holder.acquire().wait_until_held()
         for waiter in waiters:
             waiter.acquire()
         eventually(lambda: all(waiter.lock.waiting == "polling" for waiter in waiters))
         holder.release()
-        eventually(lambda: any(waiter.got.done() for waiter in waiters))
-        rivals.serve(*sorted(waiters, key=lambda waiter: not waiter.got.done()))
+        eventually(lambda: any(waiter.acquisition.done() for waiter in waiters))
+        contenders.assert_served_in_order(*sorted(waiters, key=lambda waiter: not waiter.acquisition.done()))
 
 
-def test_the_queue_can_be_demanded(rivals, permit):
-    holder, waiter = rivals.holder(), rivals.waiter(waiting="queue")
+def test_the_queue_can_be_demanded(contenders, permit):
+    holder, waiter = contenders.holder(), contenders.waiter(waiting="queue")
     assert waiter.lock.waiting == "queue"
     permit(*least("Lock"))
     with pytest.raises(redbolt.SetupError, match=r"no queue on the server.*NOPERM"):
-        rivals.new(waiting="queue").acquire().got.result(LIMIT)
-    rivals.serve(holder, waiter)
+        contenders.new(waiting="queue").acquire().acquisition.result(WAIT_TIMEOUT)
+    contenders.assert_served_in_order(holder, waiter)
 
 
 @pytest.mark.parametrize(
@@ -122,26 +123,26 @@ def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, lock_type, o
 
 
 @pytest.mark.slow
-def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(rivals):
-    holder = rivals.new().acquire().holds()
-    with FaultProxy(rivals.server) as proxy:
+def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(contenders):
+    holder = contenders.new().acquire().wait_until_held()
+    with FaultProxy(contenders.server) as proxy:
         proxy.drop_reply("HELLO", then="reset")
-        waiter = rivals.new(proxy.url).acquire()
+        waiter = contenders.new(proxy.url).acquire()
         eventually(lambda: waiter.lock.waiting == "polling")
         eventually(lambda: waiter.lock.waiting == "tracking")
-        eventually(lambda: any("t" in client["flags"] for client in rivals.ask("CLIENT LIST")))
-        rivals.serve(holder, waiter)
+        eventually(lambda: any("t" in client["flags"] for client in contenders.ask("CLIENT LIST")))
+        contenders.assert_served_in_order(holder, waiter)
 
 
-def test_the_queue_is_used_again_after_a_reset_in_the_handshake(rivals, clock):
-    holder = rivals.holder()
-    with FaultProxy(rivals.server) as proxy:
+def test_the_queue_is_used_again_after_a_reset_in_the_handshake(contenders, clock):
+    holder = contenders.holder()
+    with FaultProxy(contenders.server) as proxy:
         proxy.drop_reply("HELLO", then="reset")
-        waiter = rivals.new(proxy.url).acquire()
+        waiter = contenders.new(proxy.url).acquire()
         eventually(lambda: waiter.lock.waiting == "polling")
-        rivals.serve(holder, waiter)
+        contenders.assert_served_in_order(holder, waiter)
         clock(1)
-        holder = rivals.holder()
+        holder = contenders.holder()
         waiter.acquire()
-        rivals.listed(2)
-        rivals.serve(holder, waiter)
+        contenders.wait_for_tickets(2)
+        contenders.assert_served_in_order(holder, waiter)

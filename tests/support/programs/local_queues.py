@@ -15,14 +15,14 @@ import redbolt
 from redbolt import Lock, LockNotOwned, ReentrantLock
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
-from tests.support.programs.forks import fork, result
-from tests.support.programs.interrupts import Bell, Servers, Strikes, shots
-from tests.support.programs.places import a_lock, lock_on
+from tests.support.programs.forks import child_result, fork
+from tests.support.programs.interrupts import Interrupter, Scheduler, Servers, signal_senders
+from tests.support.programs.lock_factories import lock_on, make_notified_lock
 
 
 def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     """Threads of the parent wait in a queue. The child has its own queue, in which the lock is handed off."""
-    lock = a_lock(lock_type, urls, engine_kind)
+    lock = make_notified_lock(lock_type, urls, engine_kind)
     served: list[int] = []
 
     def use(number: int) -> None:
@@ -53,16 +53,16 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
         print("forked", flush=True)
         assert lock.acquire(blocking_timeout=5 * SLACK)
         served.clear()
-        mine = start(range(10, 13))
+        child_threads = start(range(10, 13))
         assert len(queue.waiters) == 3
         lock.release()
-        for thread in mine:
+        for thread in child_threads:
             thread.join()
         assert served == [10, 11, 12]
         redbolt.close()
         return True
 
-    assert result(fork(child)) is True
+    assert child_result(fork(child)) is True
     for thread in threads:
         thread.join()
     assert served == [0, 1, 2, 3]
@@ -70,11 +70,11 @@ def in_a_child(lock_type: str, urls: list[str], engine_kind: str) -> None:
     redbolt.close()
 
 
-class Rivals:
+class Contenders:
     """Three threads that hand a lock off to each other until they are stopped."""
 
     def __init__(self, make_lock: Callable[[], Lock | ReentrantLock]) -> None:
-        self.wrong: list[str] = []
+        self.errors: list[str] = []
         self.served = [0] * 3
         self._make_lock = make_lock
         self._inside: list[int] = []
@@ -87,7 +87,7 @@ class Rivals:
         """Note that a thread holds the lock, and check that no other does."""
         self._inside.append(number)
         if self._inside != [number]:
-            self.wrong.append(f"{self._inside} at once")
+            self.errors.append(f"{self._inside} at once")
 
     def leave(self, number: int) -> None:
         self._inside.remove(number)
@@ -98,18 +98,18 @@ class Rivals:
             thread.join()
 
     def _use(self, number: int) -> None:
-        mine = self._make_lock()
+        lock = self._make_lock()
         try:
             while not self._stop.is_set():
-                if not mine.acquire(blocking_timeout=5 * SLACK):
-                    self.wrong.append(f"thread {number} was not served within {5 * SLACK} s")
+                if not lock.acquire(blocking_timeout=5 * SLACK):
+                    self.errors.append(f"thread {number} was not served within {5 * SLACK} s")
                     return
                 self.enter(number)
                 self.leave(number)
-                mine.release()
+                lock.release()
                 self.served[number] += 1
         except BaseException as error:
-            self.wrong.append(f"thread {number}: {error!r}")
+            self.errors.append(f"thread {number}: {error!r}")
 
 
 def release_what_is_left(lock: Lock | ReentrantLock, call: str, count: int) -> list[str]:
@@ -125,39 +125,39 @@ def release_what_is_left(lock: Lock | ReentrantLock, call: str, count: int) -> l
 
 def check_nothing_is_left(lock: Lock | ReentrantLock, servers: Servers) -> list[str]:
     """Check that the queue is empty and that the servers have no token. Returns the errors."""
-    wrong = []
+    errors = []
     queue = lock._wait_queue
     if queue.waiters:
-        wrong.append(f"{len(queue.waiters)} are left in line")
+        errors.append(f"{len(queue.waiters)} are left in line")
     if queue.is_held_in_process():
-        wrong.append("the line takes the lock for held")
+        errors.append("the line takes the lock for held")
     try:
         eventually(lambda: not servers.tokens(), 0.5)
     except AssertionError:
-        wrong.append(f"left: {sorted(servers.tokens())}")
-    return wrong
+        errors.append(f"left: {sorted(servers.tokens())}")
+    return errors
 
 
 def interrupted(
     lock_type: str, urls: list[str], engine_kind: str, times: int, span: float, renewed: bool, call: str
 ) -> dict[str, Any]:
-    """Interrupt so many acquires, or releases, of the main thread while other threads hand the lock off.
+    """Interrupt ``times`` acquires or releases of the main thread while other threads hand the lock off.
 
     Args:
         call: the call to interrupt, "acquire" or "release".
     """
-    faulthandler.dump_traceback_later(50 * SLACK, exit=True)  # not where it forks: the child could not end
-    servers, bell, strikes = Servers(urls), Bell(), Strikes()
+    faulthandler.dump_traceback_later(50 * SLACK, exit=True)  # would hang a forking scenario's child
+    servers, scheduler, interrupter = Servers(urls), Scheduler(), Interrupter()
     with lock_on(urls, engine_kind, "warm-up"):
         pass
-    rivals = Rivals(lambda: a_lock(lock_type, urls, engine_kind, renew=renewed))
-    wrong = rivals.wrong
-    shot = shots(bell)
-    hit = kept = 0
-    lock = a_lock(lock_type, urls, engine_kind, renew=renewed)
-    ends = time.monotonic() + 20 * SLACK
+    contenders = Contenders(lambda: make_notified_lock(lock_type, urls, engine_kind, renew=renewed))
+    errors = contenders.errors
+    senders = signal_senders(scheduler)
+    interrupted_calls = held_count = 0
+    lock = make_notified_lock(lock_type, urls, engine_kind, renew=renewed)
+    deadline = time.monotonic() + 20 * SLACK
     for count in itertools.count():
-        if (count >= times and hit > times / 10) or wrong or time.monotonic() > ends:
+        if (count >= times and interrupted_calls > times / 10) or errors or time.monotonic() > deadline:
             break
         returned = False
         when = time.monotonic() + random.uniform(0, span)
@@ -165,8 +165,8 @@ def interrupted(
             if call == "release":
                 lock.acquire()
                 when += time.monotonic() - when + random.uniform(0, span)
-            strikes.expect(when)
-            next(shot)(when)
+            interrupter.expect(when)
+            next(senders)(when)
             if call == "release":
                 lock.release()
             else:
@@ -175,26 +175,26 @@ def interrupted(
             while True:
                 time.sleep(0.0001)
         except KeyboardInterrupt:
-            strikes.latency()
-        bell.wait()
-        hit += not returned
+            interrupter.latency()
+        scheduler.wait()
+        interrupted_calls += not returned
         if lock.held:
-            kept += 1
-            rivals.enter(-1)
+            held_count += 1
+            contenders.enter(-1)
             if not lock.owned():
-                wrong.append(f"{count}: it claims what the servers do not have")
-            rivals.leave(-1)
+                errors.append(f"{count}: it claims what the servers do not have")
+            contenders.leave(-1)
         elif returned and call == "acquire":
-            wrong.append(f"{count}: acquire has returned, but the lock is not held")
-        wrong += release_what_is_left(lock, call, count)
+            errors.append(f"{count}: acquire has returned, but the lock is not held")
+        errors += release_what_is_left(lock, call, count)
 
     signal.setitimer(signal.ITIMER_REAL, 0)
-    rivals.stop()
-    wrong += check_nothing_is_left(lock, servers)
+    contenders.stop()
+    errors += check_nothing_is_left(lock, servers)
     redbolt.close()
-    bell.close()
+    scheduler.close()
     servers.close()
-    return {"hit": hit, "kept": kept, "served": rivals.served, "wrong": wrong}
+    return {"hit": interrupted_calls, "kept": held_count, "served": contenders.served, "wrong": errors}
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""Many tasks that use locks at once, and the threads that this takes."""
+"""Runs many tasks that use locks concurrently, and counts the threads that they need."""
 
 import asyncio
 import threading
 
 
-class Crowd:
-    """Runs tasks, and notes the highest number of further threads in ``threads``."""
+class ManyTasks:
+    """Runs tasks, and records the peak number of additional threads in ``threads``."""
 
     def __init__(self):
         self._before = set(threading.enumerate())
@@ -16,34 +16,34 @@ class Crowd:
 
     async def gather(self, calls):
         """The results of the calls. The first error is raised."""
-        together = asyncio.gather(*calls)
-        while not together.done():
+        gathered = asyncio.gather(*calls)
+        while not gathered.done():
             self.count()
-            await asyncio.wait([together], timeout=0.02)
-        return together.result()
+            await asyncio.wait([gathered], timeout=0.02)
+        return gathered.result()
 
     async def pass_through(self, make_lock, names):
-        """A task for each name holds its lock for a moment. Returns their fences in the order of entry."""
-        inside = set()
+        """Hold each name's lock briefly, in one task per name. Return the fences in acquisition order."""
+        held_names = set()
         fences = []
 
-        async def visit(name):
+        async def use_lock(name):
             async with make_lock(name) as lock:
-                assert name not in inside
-                inside.add(name)
+                assert name not in held_names
+                held_names.add(name)
                 fences.append(lock.fence)
                 assert await lock.owned()
-                inside.remove(name)
+                held_names.remove(name)
 
-        await self.gather(map(visit, names))
+        await self.gather(map(use_lock, names))
         return fences
 
     async def wait_for_held(self, make_lock, names):
-        """A task waits for each name, while another holds them all. That one lets half of them in, and the
-        others are cancelled. Returns how many have entered.
+        """Start a waiting task for each name while one task holds all locks. Cancel half of the waiters, then
+        release the locks. Return how many waiters acquired their lock.
         """
 
-        async def visit(name):
+        async def use_lock(name):
             async with make_lock(name):
                 return 1
 
@@ -51,8 +51,8 @@ class Crowd:
             held = [make_lock(name) for name in names]
             for lock in held:
                 assert await lock.acquire()
-            waiters = [asyncio.ensure_future(visit(name)) for name in names]
-            assert not await make_lock(names[0]).acquire(blocking=False)  # it is served after them
+            waiters = [asyncio.ensure_future(use_lock(name)) for name in names]
+            assert not await make_lock(names[0]).acquire(blocking=False)  # runs after the waiters' attempts
 
             for waiter in waiters[::2]:
                 waiter.cancel()

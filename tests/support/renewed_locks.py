@@ -9,34 +9,34 @@ from typing import Any
 import redbolt.asyncio
 from redbolt.lease import Lease
 
-from .all_nodes import ask_all
+from .all_nodes import run_on_all
 from .clients import SLACK, eventually
-from .leases import settled
-from .time_checks import check_of_time
+from .deployments import NAME, Deployment
+from .leases import wait_for_replies
+from .timing_checks import timing_check
 from .waiters import AnyLock
-from .waiting import NAME, Deployment
 
 __all__ = [
-    "LIMIT",
-    "Witness",
-    "age",
-    "all_answered",
-    "count",
-    "is_young",
+    "NODE_TIMEOUT",
+    "ControlLock",
+    "control_locks",
+    "has_full_ttl",
+    "key_ttls_ms",
     "lease_of",
-    "lives",
-    "once_more",
-    "renewed",
-    "witnesses",
+    "make_renewed_lock",
+    "renewal_count",
+    "shorten_ttl",
+    "wait_for_all_nodes",
+    "wait_for_renewal",
 ]
 
-LIMIT = 2.0 * SLACK
-"""Time limit per node in seconds, for tests in which a slow machine must not matter."""
+NODE_TIMEOUT = 2.0 * SLACK
+"""The node timeout in seconds, long enough for a slow machine."""
 
 
-def renewed(deployment: Deployment, timeout: float | None = None, **options: Any) -> AnyLock:
+def make_renewed_lock(deployment: Deployment, timeout: float | None = None, **options: Any) -> AnyLock:
     """A lock whose lease is renewed; the default lease is 30 seconds."""
-    options = {"renew": True, "node_timeout": LIMIT, **options}
+    options = {"renew": True, "node_timeout": NODE_TIMEOUT, **options}
     return deployment.lock(timeout=timeout, **options)  # type: ignore[arg-type]
 
 
@@ -47,75 +47,75 @@ def lease_of(lock: AnyLock | redbolt.asyncio.Lock | redbolt.asyncio.ReentrantLoc
     return lease
 
 
-def all_answered(lock: AnyLock) -> None:
-    """Wait for nodes that are slower than the quorum: after a jump of the clock they would be left out."""
-    settled(lock._lock_engine, lease_of(lock).value)
+def wait_for_all_nodes(lock: AnyLock) -> None:
+    """Wait for nodes that are slower than the quorum. A clock jump would otherwise mark them unresponsive."""
+    wait_for_replies(lock._lock_engine, lease_of(lock).value)
 
 
-def count(lock: AnyLock | Lease) -> int:
+def renewal_count(lock: AnyLock | Lease) -> int:
     """The number of renewals of a lease."""
     renewal = (lock if isinstance(lock, Lease) else lease_of(lock)).renewal
     assert renewal is not None
     return renewal.renewed
 
 
-def once_more(lock: AnyLock | Lease, then: int) -> None:
+def wait_for_renewal(lock: AnyLock | Lease, number: int) -> None:
     """Wait until the renewal with this number has succeeded and no renewal is in progress."""
-    eventually(lambda: count(lock) >= then, what=f"renewal number {then}")
+    eventually(lambda: renewal_count(lock) >= number, what=f"renewal number {number}")
     renewal = (lock if isinstance(lock, Lease) else lease_of(lock)).renewal
     assert renewal is not None
     eventually(lambda: not renewal.busy)
 
 
-def age(deployment: Deployment, name: str = NAME, ttl_ms: int = 12_000) -> None:
+def shorten_ttl(deployment: Deployment, name: str = NAME, ttl_ms: int = 12_000) -> None:
     """Shorten the TTL of the keys to match the library's moved clock; the servers' clock cannot be moved."""
-    found = ask_all(deployment.servers, "PEXPIRE", name, ttl_ms)
+    found = run_on_all(deployment.servers, "PEXPIRE", name, ttl_ms)
     assert sum(found) > len(found) // 2
 
 
-def lives(deployment: Deployment, name: str = NAME) -> list[int]:
-    return ask_all(deployment.servers, "PTTL", name)
+def key_ttls_ms(deployment: Deployment, name: str = NAME) -> list[int]:
+    return run_on_all(deployment.servers, "PTTL", name)
 
 
-def is_young(deployment: Deployment, name: str = NAME, lease: float = 30) -> bool:
+def has_full_ttl(deployment: Deployment, name: str = NAME, lease: float = 30) -> bool:
     """Check that the key has its full TTL again on a quorum. A node to which the watchdog is still connecting
     may miss a renewal.
     """
-    found = sorted(lives(deployment, name))
+    found = sorted(key_ttls_ms(deployment, name))
     assert found[-1] <= lease * 1000
-    with check_of_time():
+    with timing_check():
         assert found[len(found) // 2] > (lease - 1 * SLACK) * 1000, found
     return True
 
 
-class Witness:
+class ControlLock:
     """A renewed lock that shows when the watchdog has run. Its renewal is due at the same time as that of a
     lock that must not be renewed.
     """
 
     def __init__(self, deployment: Deployment, timeout: float | None = None) -> None:
-        self.lock = renewed(deployment, timeout, name="witness")
+        self.lock = make_renewed_lock(deployment, timeout, name="witness")
         self._seen = 0
         assert self.lock.acquire()
 
-    def sees_a_renewal(self) -> None:
+    def wait_until_renewed(self) -> None:
         """Wait until the lock was renewed. Other renewals that were due at that time have started by then."""
         self._seen += 1
-        once_more(self.lock, self._seen)
+        wait_for_renewal(self.lock, self._seen)
 
     def close(self) -> None:
         self.lock.release()
 
 
 @contextmanager
-def witnesses(deployment: Deployment) -> Iterator[Callable[..., Witness]]:
-    """Yield a function ``make(timeout)`` that makes a `Witness`; release them all after the block."""
-    made: list[Witness] = []
+def control_locks(deployment: Deployment) -> Iterator[Callable[..., ControlLock]]:
+    """Yield a function ``make(timeout)`` that makes a `ControlLock`; release them all after the block."""
+    created: list[ControlLock] = []
 
-    def make(timeout: float | None = None) -> Witness:
-        made.append(Witness(deployment, timeout))
-        return made[-1]
+    def make(timeout: float | None = None) -> ControlLock:
+        created.append(ControlLock(deployment, timeout))
+        return created[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for control in created:
+        control.close()

@@ -61,20 +61,20 @@ class Peer:
     def hang_up(self) -> None:
         """Close the connection; the client reads the end of the stream."""
         self._is_ending = True
-        self._shut(socket.SHUT_RDWR)
+        self._shutdown(socket.SHUT_RDWR)
         self.open = False
 
     def half_close(self) -> None:
         """End the stream to the client, but continue to read from it."""
-        self._shut(socket.SHUT_WR)
+        self._shutdown(socket.SHUT_WR)
 
     def reset(self) -> None:
         """Reset the connection."""
         self._is_ending = True
         reset_on_close(self._socket)
-        self._shut(socket.SHUT_RD)  # wakes its thread; only that thread may close the socket
+        self._shutdown(socket.SHUT_RD)  # wakes its thread; only that thread may close the socket
 
-    def _shut(self, how: int) -> None:
+    def _shutdown(self, how: int) -> None:
         try:
             self._socket.shutdown(how)
         except OSError:
@@ -172,17 +172,17 @@ class ScriptedNode:
     def received(self, name: str | None = None) -> list[Received]:
         """The received commands in order, all or only those with this name (any case)."""
         with self._changed:
-            return [one for one in self._received if name is None or one.name == name.upper()]
+            return [command for command in self._received if name is None or command.name == name.upper()]
 
     def check(self) -> None:
         """Wait until all scripts have ended; raises ScriptError if one failed or did not end."""
         with self._changed:
-            patience = self.timeout + SLACK  # so that a step that times out reports its own error
-            self._changed.wait_for(lambda: self._errors or self._finished == len(self._scripts), patience)
+            timeout = self.timeout + SLACK  # so that a step that times out reports its own error
+            self._changed.wait_for(lambda: self._errors or self._finished == len(self._scripts), timeout)
             errors = list(self._errors)
             if not errors and self._finished < len(self._scripts):
-                ended, all_of_them = self._finished, len(self._scripts)
-                errors = [f"{ended} of {all_of_them} scripts ended; connections so far: {len(self.peers)}"]
+                ended, total = self._finished, len(self._scripts)
+                errors = [f"{ended} of {total} scripts ended; connections so far: {len(self.peers)}"]
         if errors:
             raise ScriptError("\n".join(errors))
 
@@ -225,16 +225,16 @@ class ScriptedNode:
             peer = Peer(self, len(self.peers), connection)
             self.peers.append(peer)
             name = f"{self._acceptor.name}, connection {peer.number}"
-            thread = threading.Thread(target=self._converse, args=(peer,), name=name, daemon=True)
+            thread = threading.Thread(target=self._serve_connection, args=(peer,), name=name, daemon=True)
             self._threads.append(thread)
             thread.start()
 
-    def _converse(self, peer: Peer) -> None:
+    def _serve_connection(self, peer: Peer) -> None:
         scripted = peer.number < len(self._scripts)
         error = None
         try:
             if scripted:
-                self._follow(peer, self._scripts[peer.number])
+                self._run_script(peer, self._scripts[peer.number])
             elif self._answer is not None:
                 serve(self._answer).run(peer)
             else:
@@ -254,7 +254,7 @@ class ScriptedNode:
             self._await_end(peer)
         peer._close()
 
-    def _follow(self, peer: Peer, script: list[Step]) -> None:
+    def _run_script(self, peer: Peer, script: list[Step]) -> None:
         for number, step in enumerate(script, 1):
             try:
                 step.run(peer)

@@ -1,4 +1,4 @@
-"""A forwarder that has the server refuse one request, and records what the client sends."""
+"""A proxy that makes the server refuse one request, and records what the client sends."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ UNKNOWN_COMMAND = "ERR unknown command"
 _WRITES = (b"SET", b"DELIFEQ", b"DELEX", b"EVALSHA")
 
 
-class Refuser(Middlebox):
-    """Stands in for the server's replicas too: it decides what a WAIT answers.
+class RefusingProxy(Middlebox):
+    """Also simulates the server's replicas by choosing the reply to WAIT.
 
     Attributes:
         confirming: how many replicas confirm a write.
@@ -35,7 +35,7 @@ class Refuser(Middlebox):
         self._confirming_later = confirming_later
         self._error = error
 
-    def _for_server(self, client, data):
+    def _rewrite_request(self, client, data):
         commands = self._parse(client, data)
         if self.refused:
             self.later += commands
@@ -52,7 +52,7 @@ class Refuser(Middlebox):
         return commands
 
     def _edit(self, commands):
-        """What the server gets for the first of these commands."""
+        """Return the bytes to forward for the first of these commands."""
         first = commands[0]
         if first[0] == b"WAIT":
             return command("EVAL", f"return {self.confirming}", 0)

@@ -15,12 +15,12 @@ from redbolt import LockError
 from tests.support.actors import Actors
 from tests.support.clients import eventually
 from tests.support.programs import main
-from tests.support.programs.island import leave
+from tests.support.programs.network_namespace import enter_namespace
 
 PORT = 40_000
 
 
-def starts() -> bool:
+def can_bind() -> bool:
     """Whether a server can bind the port."""
     try:
         with socket.socket() as server:
@@ -32,22 +32,22 @@ def starts() -> bool:
     return True
 
 
-def meets_itself(engine_kind: str, api: str) -> None:
+def connect_to_self(engine_kind: str, api: str) -> None:
     """A connection to itself is reported as a refused connection, and the port is free again at once."""
-    leave()
+    enter_namespace()
     Path("/proc/sys/net/ipv4/ip_local_port_range").write_text(f"{PORT} {PORT}")
-    with socket.socket() as one:  # check that a socket really connects to itself here
-        one.connect(("127.0.0.1", PORT))
-        assert one.getsockname() == one.getpeername()
-        one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+    with socket.socket() as sock:  # check that a socket really connects to itself here
+        sock.connect(("127.0.0.1", PORT))
+        assert sock.getsockname() == sock.getpeername()
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(f"redis://127.0.0.1:{PORT}")
         for _ in range(5):
             with pytest.raises(LockError, match="refused"):
                 lock.acquire(blocking_timeout=0.2)
-            eventually(starts, 1, "a server can have the port")
+            eventually(can_bind, 1, "a server can have the port")
 
 
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # an unreachable server is expected
-    main({"meets_itself": meets_itself})
+    main({"connect_to_self": connect_to_self})

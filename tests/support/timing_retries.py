@@ -1,4 +1,4 @@
-"""A pytest plugin for failures that the machine may cause: a missed time limit, a wall clock that was set.
+"""A pytest plugin for failures that the machine may cause: a timeout, or a step of the wall clock.
 
 With ``--long`` or ``--retry-timeouts``, these are retried once. Any other failure is final, in every test: a
 rare race fails just once too. ``--failures FILE`` lists both kinds for `make test-long`.
@@ -20,13 +20,13 @@ import redis
 from _pytest.runner import runtestprotocol
 
 import redbolt
-from tests.support.time_checks import Late
+from tests.support.timing_checks import TimingFailure
 
-CLOCK_SET = 0.05  # seconds: corrections of a running clock are much smaller
+MIN_CLOCK_STEP = 0.05  # seconds: corrections of a running clock are much smaller
 
-# These say that a time limit has passed, and nothing about who holds a lock or what was written.
-TIME_LIMITS = (
-    Late,
+# These errors report a timeout, and say nothing about who holds a lock or what was written.
+TIMEOUT_ERRORS = (
+    TimingFailure,
     TimeoutError,
     queue.Empty,
     subprocess.TimeoutExpired,
@@ -35,7 +35,7 @@ TIME_LIMITS = (
     redbolt.NodesUnavailable,
     redbolt.ReleaseUnconfirmed,
 )
-FAILED_CHECKS = (AssertionError, pytest.fail.Exception)
+ASSERTION_ERRORS = (AssertionError, pytest.fail.Exception)
 
 ERRORS = pytest.StashKey[list[BaseException]]()  # of the set-up, the call and the teardown of an attempt
 
@@ -45,13 +45,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--failures", type=Path, metavar="FILE", help="append a line of JSON for each failure")
 
 
-def _ahead() -> float:
+def _wall_clock_offset() -> float:
     """The seconds by which the wall clock, which servers use, is ahead of the system's monotonic clock."""
     return time.time() - time.monotonic()
 
 
 @contextmanager
-def _machine(item: pytest.Item, mode: int) -> Iterator[None]:
+def _machine_lock(item: pytest.Item, mode: int) -> Iterator[None]:
     """Share the machine with the `timing` tests of other workers (LOCK_SH), or keep them out (LOCK_EX)."""
     if not hasattr(item.config, "workerinput") or not item.get_closest_marker("timing"):
         yield
@@ -67,33 +67,35 @@ def _machine(item: pytest.Item, mode: int) -> Iterator[None]:
             fcntl.flock(machine, fcntl.LOCK_UN)  # a forked child may keep the file open
 
 
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """An error, and those that were on their way when it was raised. What `Late` wraps is left out."""
+def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and its chain of contexts, except the errors that `TimingFailure` wraps."""
     while error is not None:
         yield error
-        if isinstance(error, Late) and error.__cause__ is not None:
+        if isinstance(error, TimingFailure) and error.__cause__ is not None:
             error = error.__cause__
         error = error.__context__
 
 
-def _is_excused(error: BaseException, excuses: tuple[type[BaseException], ...]) -> bool:
-    """Whether an error is one of ``excuses``, or follows from a check of time, and hides no other check."""
+def _is_retryable(error: BaseException, retryable: tuple[type[BaseException], ...]) -> bool:
+    """Whether an error is in ``retryable`` or results from a timing check, and masks no other failed
+    assertion.
+    """
     if isinstance(error, BaseExceptionGroup):
-        return all(_is_excused(member, excuses) for member in error.exceptions)
+        return all(_is_retryable(member, retryable) for member in error.exceptions)
     if isinstance(error, pytest.PytestUnhandledThreadExceptionWarning) and error.__cause__ is not None:
-        return _is_excused(error.__cause__, excuses)
+        return _is_retryable(error.__cause__, retryable)
 
-    chain = list(_chain(error))
-    if any(isinstance(link, FAILED_CHECKS) and not isinstance(link, Late) for link in chain):
+    chain = list(_exception_chain(error))
+    if any(isinstance(link, ASSERTION_ERRORS) and not isinstance(link, TimingFailure) for link in chain):
         return False
-    return isinstance(error, excuses) or any(isinstance(link, Late) for link in chain)
+    return isinstance(error, retryable) or any(isinstance(link, TimingFailure) for link in chain)
 
 
-def _is_of_time(item: pytest.Item, clock_step: float) -> bool:
-    """Whether only checks of time have failed. A wall clock that is set forward ends leases early."""
-    excuses = (*TIME_LIMITS, redbolt.LockLost) if clock_step > CLOCK_SET else TIME_LIMITS
+def _is_timing_failure(item: pytest.Item, clock_step: float) -> bool:
+    """Whether only timing checks have failed. A wall clock that is set forward ends leases early."""
+    retryable = (*TIMEOUT_ERRORS, redbolt.LockLost) if clock_step > MIN_CLOCK_STEP else TIMEOUT_ERRORS
     errors = item.stash[ERRORS]
-    return bool(errors) and all(_is_excused(error, excuses) for error in errors)
+    return bool(errors) and all(_is_retryable(error, retryable) for error in errors)
 
 
 def _retries_timeouts(config: pytest.Config) -> bool:
@@ -112,17 +114,17 @@ def pytest_runtest_makereport(
 
 
 def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> tuple[list[pytest.TestReport], bool]:
-    """Run a test. Returns its reports, and whether it has failed in a way that deserves a second attempt."""
+    """Run a test. Return its reports, and whether it should be retried."""
     item.stash[ERRORS] = []
-    before = _ahead()
+    before = _wall_clock_offset()
     reports = runtestprotocol(item, nextitem=nextitem, log=False)
-    clock_step = _ahead() - before
-    is_of_time = _is_of_time(item, clock_step)
+    clock_step = _wall_clock_offset() - before
+    is_timing_failure = _is_timing_failure(item, clock_step)
     del item.stash[ERRORS]  # their frames would keep the test's connections open
 
     for report in reports:
-        report.is_of_time = is_of_time
-    return reports, is_of_time and _retries_timeouts(item.config)
+        report.is_timing_failure = is_timing_failure
+    return reports, is_timing_failure and _retries_timeouts(item.config)
 
 
 def _message(report: pytest.TestReport | pytest.CollectReport) -> str:
@@ -131,14 +133,14 @@ def _message(report: pytest.TestReport | pytest.CollectReport) -> str:
 
 
 def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool:
-    """Run a test, and once more if it deserves that. Other `timing` tests wait meanwhile."""
+    """Run a test, and retry it once after a timing failure. Other `timing` tests wait during the retry."""
     item.ihook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
-    with _machine(item, fcntl.LOCK_SH):
-        reports, is_excused = _attempt(item, nextitem)
+    with _machine_lock(item, fcntl.LOCK_SH):
+        reports, should_retry = _attempt(item, nextitem)
 
-    if is_excused:
+    if should_retry:
         first_failure = _message(next(report for report in reports if report.failed))
-        with _machine(item, fcntl.LOCK_EX):
+        with _machine_lock(item, fcntl.LOCK_EX):
             reports, _ = _attempt(item, nextitem)
         reports[0].first_failure = first_failure
 
@@ -165,7 +167,10 @@ def _list_failures(
 ) -> None:
     found = {report.nodeid: ("time, once", report.first_failure) for report in retried}
     for report in reversed(failed):
-        found[report.nodeid] = "time" if getattr(report, "is_of_time", False) else "safety", _message(report)
+        found[report.nodeid] = (
+            "time" if getattr(report, "is_timing_failure", False) else "safety",
+            _message(report),
+        )
     with config.option.failures.open("a") as file:
         for case, (kind, message) in found.items():
             print(json.dumps({"case": case, "kind": kind, "message": message}), file=file)

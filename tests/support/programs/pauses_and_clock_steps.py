@@ -14,9 +14,9 @@ from redbolt import LockLost
 from redbolt._base.clock import now_ns
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
-from tests.support.programs.holding import check_held
-from tests.support.programs.places import lock_on
-from tests.support.time_checks import check_of_time
+from tests.support.programs.lease_checks import check_held
+from tests.support.programs.lock_factories import lock_on
+from tests.support.timing_checks import timing_check
 
 
 def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
@@ -30,34 +30,34 @@ def hold(urls: list[str], engine_kind: str, timeout: float) -> None:
     input()
 
 
-def stand_still(urls: list[str], engine_kind: str, lease: float, rounds: int, hog: bool) -> None:
+def pause_beyond_lease(urls: list[str], engine_kind: str, lease: float, rounds: int, hog: bool) -> None:
     """Hold the lock until the whole process has been stopped for longer than a lease. Report the state of the
     lock right after that, and how late the notifications were. With ``hog``, the process stops itself in a
     call that keeps the GIL.
     """
     usleep = ctypes.PyDLL(None).usleep
     for _ in range(rounds):
-        told: dict[str, int] = {}
-        called, heard = threading.Event(), threading.Event()
+        notified_ns: dict[str, int] = {}
+        called, woken = threading.Event(), threading.Event()
 
-        def on_lost(lease: Any, reason: str, told: Any = told, called: Any = called) -> None:
-            told["on_lost"] = now_ns()
+        def on_lost(lease: Any, reason: str, notified_ns: Any = notified_ns, called: Any = called) -> None:
+            notified_ns["on_lost"] = now_ns()
             called.set()
 
         lock = lock_on(urls, engine_kind, timeout=lease, renew=True, node_timeout=2 * SLACK, on_lost=on_lost)
         assert lock.acquire()
         assert lock.lease is not None
-        mine, lost = lock.lease, lock.lost
+        own_lease, lost = lock.lease, lock.lost
 
-        def wait(lost: Any = lost, told: Any = told, heard: Any = heard) -> None:
+        def wait(lost: Any = lost, notified_ns: Any = notified_ns, woken: Any = woken) -> None:
             lost.wait()
-            told["wait"] = now_ns()
-            heard.set()
+            notified_ns["wait"] = now_ns()
+            woken.set()
 
         threading.Thread(target=wait, daemon=True).start()
-        renewal: Any = mine.renewal
+        renewal: Any = own_lease.renewal
         eventually(lambda renewal=renewal: renewal.renewed)  # type: ignore[misc]
-        print(mine.token.decode(), flush=True)
+        print(own_lease.token.decode(), flush=True)
         if hog:
             input()
         before = now_ns()
@@ -72,10 +72,10 @@ def stand_still(urls: list[str], engine_kind: str, lease: float, rounds: int, ho
             before = first
         held, is_set, left, renewed = lock.held, lost.is_set(), lock.left(), renewal.renewed
         assert called.wait(5 * SLACK)
-        assert heard.wait(5 * SLACK)
-        late = {name: (when - first) / 1e9 for name, when in told.items()}
+        assert woken.wait(5 * SLACK)
+        delays = {name: (when - first) / 1e9 for name, when in notified_ns.items()}
         print(
-            json.dumps({"held": held, "lost": is_set, "left": left, "reason": lost.reason, "late": late}),
+            json.dumps({"held": held, "lost": is_set, "left": left, "reason": lost.reason, "late": delays}),
             flush=True,
         )
         input()  # until the other client has checked the lock
@@ -84,7 +84,7 @@ def stand_still(urls: list[str], engine_kind: str, lease: float, rounds: int, ho
         assert renewal.valid_until_ns == 0
 
 
-def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
+def step_wall_clock(urls: list[str], engine_kind: str, path: str) -> None:
     """Keep the lock while the wall clock changes. A preloaded library shifts the clock."""
     with open(path, "r+b") as file:
         shift = mmap.mmap(file.fileno(), 8)
@@ -102,19 +102,20 @@ def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
             got = what()
             took[name] = time.monotonic() - started
             assert not (got and lease.held)
-            with check_of_time():
+            with timing_check():
                 assert got is False
 
-        rivals = lock_on(urls, engine_kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
+        contender = lock_on(urls, engine_kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
         threads = [
             threading.Thread(target=wait, args=("lost", lambda: lease.lost.wait(span))),
             threading.Thread(
-                target=wait, args=("acquire", lambda rivals=rivals: rivals.acquire(blocking_timeout=span))
+                target=wait,
+                args=("acquire", lambda contender=contender: contender.acquire(blocking_timeout=span)),
             ),
         ]
         for thread in threads:
             thread.start()
-        eventually(lambda rivals=rivals: rivals._wait_queue.waiters)  # type: ignore[misc]
+        eventually(lambda contender=contender: contender._wait_queue.waiters)  # type: ignore[misc]
         wall, left, count, before = time.time(), lock.left(), renewal.renewed, time.monotonic()
         shift[:] = struct.pack("=q", hours * 3600)
         moved = abs(time.time() - wall)
@@ -127,17 +128,17 @@ def at_another_hour(urls: list[str], engine_kind: str, path: str) -> None:
         assert set(took) == {"lost", "acquire"}
         for name, seconds in took.items():
             assert span - 0.05 <= seconds, (name, seconds)
-            with check_of_time():
+            with timing_check():
                 assert seconds < span + 0.4 * SLACK, (name, seconds)
         so_far = renewal.renewed
         eventually(lambda so_far=so_far: renewal.renewed > so_far, 1)  # type: ignore[misc]
-        with check_of_time():
+        with timing_check():
             assert renewal.renewed - count <= 12  # still renewed every third of a second
         assert lock.lease is lease
         check_held(lease)
-        with check_of_time():
+        with timing_check():
             assert not lease.lost.is_set()
-    with check_of_time(LockLost):
+    with timing_check(LockLost):
         assert lock.owned()
         lock.release()
 

@@ -14,25 +14,26 @@ import redbolt
 from redbolt import Lock, LockLost, NodesUnavailable
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
-from tests.support.programs.forks import fork, result
-from tests.support.programs.holding import check_held
-from tests.support.programs.places import lock_on
-from tests.support.time_checks import check_of_time
+from tests.support.programs.forks import child_result, fork
+from tests.support.programs.lease_checks import check_held
+from tests.support.programs.lock_factories import lock_on
+from tests.support.timing_checks import timing_check
 
-PAUSE = 0.05  # seconds; a request does not wait for the test's proxy, which must keep up with all processes
+# seconds; a request does not wait for the test's proxy, which must keep up with all processes.
+CYCLE_INTERVAL = 0.05
 
 
-def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
+def many_processes(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
     """Each process acquires its own lock repeatedly until a line arrives on standard input. Returns, for each
     process, the number of cycles and the longest time that an acquire and release took.
     """
-    over, end = os.pipe()
+    stop_reader, stop_writer = os.pipe()
 
     def work(number: int) -> list[float]:
         lock = lock_on(urls, engine_kind, f"name {number}", 10, node_timeout=5 * SLACK)
         cycles, longest = 0, 0.0
-        os.close(end)
-        while not select.select([over], [], [], PAUSE)[0]:
+        os.close(stop_writer)
+        while not select.select([stop_reader], [], [], CYCLE_INTERVAL)[0]:
             started = time.monotonic()
             with lock:
                 cycles += 1
@@ -43,8 +44,8 @@ def crowd(urls: list[str], engine_kind: str, processes: int) -> list[Any]:
     children = [fork(lambda number=number: work(number), os._exit, 200) for number in range(processes)]  # type: ignore[misc]
     print("running", flush=True)
     input()
-    os.close(end)
-    return [result(child) for child in children]
+    os.close(stop_writer)
+    return [child_result(child) for child in children]
 
 
 def without_descriptors(urls: list[str], engine_kind: str) -> None:
@@ -77,11 +78,11 @@ def without_descriptors(urls: list[str], engine_kind: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     assert fresh.acquire(blocking_timeout=10 * SLACK)
     fresh.release()
-    with check_of_time(LockLost):
+    with timing_check(LockLost):
         renewed.release()
     redbolt.close()
     eventually(lambda: fd_count() <= baseline[0] and thread_count() <= baseline[1])
 
 
 if __name__ == "__main__":
-    main({"crowd": crowd, "without_descriptors": without_descriptors})
+    main({"many_processes": many_processes, "without_descriptors": without_descriptors})

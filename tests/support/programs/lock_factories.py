@@ -7,7 +7,7 @@ from typing import Any
 
 from redbolt import Lock, RedLock, ReentrantLock
 
-__all__ = ["a_lock", "lock_on"]
+__all__ = ["lock_on", "make_notified_lock"]
 
 
 def lock_on(
@@ -19,7 +19,9 @@ def lock_on(
     return RedLock(urls, name, timeout, engine=engine_kind, **options)
 
 
-def a_lock(lock_type: str, urls: list[str], engine_kind: str, **options: Any) -> Lock | ReentrantLock:
+def make_notified_lock(
+    lock_type: str, urls: list[str], engine_kind: str, **options: Any
+) -> Lock | ReentrantLock:
     """Make a lock with a poll interval of 60 s, so that a waiter depends on notifications."""
     if lock_type == "ReentrantLock":
         return ReentrantLock(urls[0], "name", 10, sleep=60, engine=engine_kind, **options)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.time_checks import check_of_time
+from tests.support.timing_checks import timing_check
 
 
 def check_held(lease: Any) -> None:
-    """Check that a lease is held. A lease that ran out is a matter of time; a deleted key is not."""
+    """Check that a lease is held. An expired lease is a timing failure, but a deleted key is not."""
     held = lease.held
     assert "gone" not in lease.lost_reason, lease.lost_reason
-    with check_of_time():
+    with timing_check():
         assert held, lease.lost_reason

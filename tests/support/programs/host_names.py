@@ -22,16 +22,16 @@ from tests.support.proxy import FaultProxy
 URL = "redis://several.test"
 
 
-def has(path: str, *ports: int) -> None:
+def resolve_to(path: str, *ports: int) -> None:
     """Make the name resolve to these ports."""
     Path(path).write_text("".join(f"{port}\n" for port in ports))
 
 
-def silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[float]:
+def first_address_silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[float]:
     """The first address does not reply. Returns how long two acquires take, the second one on a new
     connection.
     """
-    has(path, dead, good)
+    resolve_to(path, dead, good)
     took = []
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL, node_timeout=0.4 * SLACK, blocking_timeout=10 * SLACK, sleep=0.05)
@@ -44,23 +44,23 @@ def silent(path: str, engine_kind: str, api: str, dead: int, good: int) -> list[
     return took
 
 
-def refusing(path: str, engine_kind: str, api: str, dead: int, good: int) -> None:
+def first_address_refuses(path: str, engine_kind: str, api: str, dead: int, good: int) -> None:
     """The first address refuses connections: the second one is tried in the same request."""
-    has(path, dead, good)
+    resolve_to(path, dead, good)
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL)
         assert lock.acquire(blocking=False)
         lock.release()
 
 
-def moving(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
+def name_moves(path: str, engine_kind: str, api: str, old: str, new: str) -> None:
     """The name resolves to another server after the first one has become a replica."""
-    has(path, port_of(old))
+    resolve_to(path, port_of(old))
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL)
         assert lock.acquire(blocking=False)
         lock.release()
-        has(path, port_of(new))
+        resolve_to(path, port_of(new))
         raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
         assert lock.acquire(blocking=False)
         assert raw(new, "EXISTS", "name") == 1
@@ -74,10 +74,10 @@ def new_loops(path: str, engine_kind: str, old: str, new: str) -> None:
         async with redbolt.asyncio.Lock(URL, "name", engine=engine_kind, blocking=False, node_timeout=5):
             assert raw(new, "EXISTS", "name")
 
-    has(path, port_of(old))
+    resolve_to(path, port_of(old))
     with redbolt.Lock(URL, "start-up", engine=engine_kind):
         pass
-    has(path, port_of(new))
+    resolve_to(path, port_of(new))
     raw(old, "REPLICAOF", "127.0.0.1", port_of(new))
     for _ in range(3):
         asyncio.run(job())
@@ -86,7 +86,7 @@ def new_loops(path: str, engine_kind: str, old: str, new: str) -> None:
 def replica_first(path: str, engine_kind: str, api: str, old: str, new: str) -> dict[str, Any]:
     """The name resolves to two servers, and the first one is a replica."""
     raw(old, "REPLICAOF", "127.0.0.1", new.rpartition(":")[2])
-    has(path, port_of(old), port_of(new))
+    resolve_to(path, port_of(old), port_of(new))
     with closing(Actors(api, engine_kind)) as actors:
         lock = actors.lock_on(URL, blocking_timeout=10 * SLACK, sleep=0.05)
         assert lock.acquire()
@@ -99,13 +99,13 @@ def port_of(url: str) -> int:
 
 
 def locks_on(actors: Actors, url: str) -> bool:
-    """Whether a lock on the name is on that server."""
+    """Whether a lock that connects by host name is stored on the server at ``url``."""
     with actors.lock_on(URL, blocking=False):
         return bool(raw(url, "EXISTS", "name"))
 
 
 def in_new_loop(engine_kind: str, url: str) -> bool:
-    """The same in an event loop of its own, which needs a new connection."""
+    """Like `locks_on`, but in a new event loop, which needs a new connection."""
 
     async def use() -> bool:
         async with redbolt.asyncio.Lock(URL, "name", engine=engine_kind, blocking=False):
@@ -114,14 +114,14 @@ def in_new_loop(engine_kind: str, url: str) -> bool:
     return asyncio.run(use())
 
 
-def replaced(path: str, engine_kind: str, api: str, old: str, new: str, cause: str) -> None:
-    """The name moves while the old server runs on as a primary."""
-    has(path, port_of(old))
+def primary_replaced(path: str, engine_kind: str, api: str, old: str, new: str, cause: str) -> None:
+    """The host name moves to a new server while the old one keeps running as a primary."""
+    resolve_to(path, port_of(old))
     with closing(Actors(api, engine_kind)) as actors:
         assert (
             in_new_loop(engine_kind, old) if cause in ("fork", "a new event loop") else locks_on(actors, old)
         )
-        has(path, port_of(new))
+        resolve_to(path, port_of(new))
 
         if cause == "a new event loop":
             assert in_new_loop(engine_kind, new)
@@ -141,21 +141,21 @@ def replaced(path: str, engine_kind: str, api: str, old: str, new: str, cause: s
                 assert raw(new, "EXISTS", "name")
 
 
-def additional(path: str, engine_kind: str, old: str, new: str, event: str) -> list[bool]:
+def additional_connection(path: str, engine_kind: str, old: str, new: str, event: str) -> list[bool]:
     """The name changes while a thread has an idle connection, and then an event loop needs another one.
     Returns whether the loop and the thread lock on the old server.
     """
-    has(path, port_of(old))
+    resolve_to(path, port_of(old))
     with closing(Actors("threads", engine_kind)) as actors:
         assert locks_on(actors, old)
-        has(path, *map(port_of, (new, old) if "gains an address" in event else (new,)))
+        resolve_to(path, *map(port_of, (new, old) if "gains an address" in event else (new,)))
         if "hangs up" in event:
             raw(old, "CLIENT", "KILL", "TYPE", "normal")
         return [in_new_loop(engine_kind, old), locks_on(actors, old)]
 
 
-def alternating(path: str, engine_kind: str, url: str) -> int:
-    """Each lookup has another of two addresses of one server. Returns how many connections a thread makes."""
+def alternating_addresses(path: str, engine_kind: str, url: str) -> int:
+    """Lookups alternate between two addresses of one server. Return how many connections a thread opens."""
     server = ("127.0.0.1", port_of(url))
     with (
         FaultProxy(server) as one,
@@ -163,15 +163,15 @@ def alternating(path: str, engine_kind: str, url: str) -> int:
         closing(Actors("threads", engine_kind)) as actors,
     ):
         for number in range(10):
-            has(path, (one, two)[number % 2].port)
+            resolve_to(path, (one, two)[number % 2].port)
             assert in_new_loop(engine_kind, url)
             assert locks_on(actors, url)
         return one.connections + two.connections - 10
 
 
-def unresolved(path: str, engine_kind: str, api: str, url: str, answer: str) -> None:
+def dns_fails(path: str, engine_kind: str, api: str, url: str, answer: str) -> None:
     """The name server fails when a connection has to be replaced."""
-    has(path, port_of(url))
+    resolve_to(path, port_of(url))
     with closing(Actors(api, engine_kind)) as actors:
         assert locks_on(actors, url)
         Path(path).write_text(f"{answer}\n")
@@ -183,14 +183,14 @@ def unresolved(path: str, engine_kind: str, api: str, url: str, answer: str) -> 
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
     scenarios = (
-        silent,
-        refusing,
-        moving,
+        first_address_silent,
+        first_address_refuses,
+        name_moves,
         new_loops,
         replica_first,
-        replaced,
-        additional,
-        alternating,
-        unresolved,
+        primary_replaced,
+        additional_connection,
+        alternating_addresses,
+        dns_fails,
     )
     main({scenario.__name__: scenario for scenario in scenarios})

@@ -11,7 +11,7 @@ from typing import Literal
 from .resp import ProtocolError, parse_command, reply_length
 
 
-class Mark(Enum):
+class StreamEvent(Enum):
     """An event in a flow's queue, between the bytes."""
 
     END = "the sender has finished"
@@ -25,7 +25,7 @@ class Flow:
     direction: Literal["up", "down"]
     source: socket.socket
     sink: socket.socket
-    queue: deque[tuple[float, bytes | Mark]] = field(default_factory=deque)
+    queue: deque[tuple[float, bytes | StreamEvent]] = field(default_factory=deque)
     unparsed: bytes = b""  # an incomplete command or reply
     not_before: float = 0.0
     finished: bool = False
@@ -40,7 +40,7 @@ class ReplyFault:
     then: Literal["silence", "reset", "pass"]
     after: int = 0  # number of matching replies that pass first
     containing: bytes = b""  # only a reply with these bytes matches
-    instead: bytes = b""  # what the client gets in its place
+    replacement: bytes = b""  # what the client receives instead of the reply
 
 
 class Link:
@@ -51,12 +51,12 @@ class Link:
         self.up = Flow("up", client, server)
         self.down = Flow("down", server, client)
         self.open = True
-        self.mute = False  # a reply was lost, so all later replies are dropped too
+        self.drops_replies = False  # a reply was lost, so all later replies are dropped too
         self.lossy = False  # bytes from the middle of a stream are missing
         self._awaiting: deque[str] = deque()  # names of the commands that have no reply yet
         self._opaque = False  # the data is not RESP, and is forwarded unchanged
 
-    def note_commands(self, data: bytes) -> None:
+    def record_commands(self, data: bytes) -> None:
         """Record the names of the commands that the client sent."""
         if self._opaque:
             return

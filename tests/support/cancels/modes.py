@@ -1,4 +1,4 @@
-"""How a call is cancelled."""
+"""The cancellation modes: `Task.cancel`, `asyncio.timeout`, `asyncio.wait_for` and a failing task group."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tests.support.cancels.moments import Aim, do_nothing
+from tests.support.cancels.triggers import CancelTrigger, do_nothing
 from tests.support.clients import SLACK
 from tests.support.event_loops import this_task
 
-BOUND: Final = 2.0 * SLACK
+STEP_TIMEOUT: Final = 2.0 * SLACK
 """Seconds that a step may take, even on a busy machine."""
 
 
-class Boom(Exception):
+class SiblingFailed(Exception):
     """The exception that makes a task group fail."""
 
 
@@ -38,86 +38,93 @@ class Outcome:
 Call = Callable[[], Coroutine[Any, Any, Any]]
 
 
-async def _by_cancel(call: Call, aim: Aim) -> Outcome:
+async def _by_cancel(call: Call, trigger: CancelTrigger) -> Outcome:
     task = this_task()
-    aim.strike = task.cancel
-    aim.begin()
+    trigger.cancel = task.cancel
+    trigger.begin()
     try:
         value = await call()
     except CancelledError:
         assert task.uncancel() == 0
-        assert aim.struck
+        assert trigger.has_fired
         return Outcome(False)
-    if aim.struck:  # the call awaited nothing, so the next await is cancelled
-        assert not aim.futures, "the cancellation was swallowed"
+    if trigger.has_fired:  # the call awaited nothing, so the next await is cancelled
+        assert not trigger.futures, "the cancellation was swallowed"
         with suppress(CancelledError):
             await asyncio.sleep(0)
         task.uncancel()
     return Outcome(True, value)
 
 
-async def _by_timeout(call: Call, aim: Aim) -> Outcome:
+async def _by_timeout(call: Call, trigger: CancelTrigger) -> Outcome:
     loop = asyncio.get_running_loop()
     outcome: Outcome | None = None
-    limit = asyncio.timeout(None)
-    aim.strike = lambda: limit.reschedule(loop.time() - 1)
+    timeout = asyncio.timeout(None)
+    trigger.cancel = lambda: timeout.reschedule(loop.time() - 1)
     try:
-        async with limit:
-            aim.begin()
+        async with timeout:
+            trigger.begin()
             value = await call()
-            assert not limit.expired(), "the cancellation was swallowed"
-            aim.end()
-            limit.reschedule(None)
+            assert not timeout.expired(), "the cancellation was swallowed"
+            trigger.end()
+            timeout.reschedule(None)
             outcome = Outcome(True, value)
     except TimeoutError:
-        assert limit.expired()
+        assert timeout.expired()
         assert outcome is None
         return Outcome(False)
     assert outcome is not None
     return outcome
 
 
-async def _by_wait_for(call: Call, aim: Aim) -> Outcome:
+async def _by_wait_for(call: Call, trigger: CancelTrigger) -> Outcome:
     task = this_task()
-    by_time = aim.moment == "time"
-    aim.strike = do_nothing if by_time else task.cancel
-    aim.begin()
+    by_time = trigger.moment == "time"
+    trigger.cancel = do_nothing if by_time else task.cancel
+    trigger.begin()
     try:
-        return Outcome(True, await asyncio.wait_for(call(), aim.seconds if by_time else 10 * BOUND))
+        return Outcome(
+            True, await asyncio.wait_for(call(), trigger.seconds if by_time else 10 * STEP_TIMEOUT)
+        )
     except TimeoutError:
-        aim.struck, aim.sent = True, aim._flushed
+        trigger.has_fired, trigger.sent = True, trigger._flushed
         return Outcome(False)
     except CancelledError:
-        assert aim.struck
+        assert trigger.has_fired
         return Outcome(False)
     finally:
-        if not by_time and aim.struck:
+        if not by_time and trigger.has_fired:
             task.uncancel()  # on Python 3.11, wait_for swallows the cancellation if the call is done
 
 
-async def _by_group(call: Call, aim: Aim) -> Outcome:
+async def _by_group(call: Call, trigger: CancelTrigger) -> Outcome:
     fails = asyncio.get_running_loop().create_future()
 
     def fail() -> None:
         if not fails.done():
             fails.set_result(None)
 
-    aim.strike = fail
+    trigger.cancel = fail
 
     async def sibling() -> None:
         await fails
-        raise Boom
+        raise SiblingFailed
 
     try:
         async with asyncio.TaskGroup() as group:
-            aim.begin()
+            trigger.begin()
             task = group.create_task(call())
             failing = group.create_task(sibling())
-            task.add_done_callback(aim.end)
+            task.add_done_callback(trigger.end)
             task.add_done_callback(lambda _: failing.cancel())
-    except* Boom:
+    except* SiblingFailed:
         pass
     return Outcome(False) if task.cancelled() else Outcome(True, task.result())
 
 
-BY_WAY: Final = {"cancel": _by_cancel, "timeout": _by_timeout, "wait_for": _by_wait_for, "group": _by_group}
+CANCEL_FUNCTIONS: Final = {
+    "cancel": _by_cancel,
+    "timeout": _by_timeout,
+    "wait_for": _by_wait_for,
+    "group": _by_group,
+}

@@ -13,13 +13,13 @@ from typing import Any
 from redbolt import Lock
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import main
-from tests.support.programs.places import lock_on
+from tests.support.programs.lock_factories import lock_on
 
 held: list[Any] = []
 renewals: list[Any] = []
 
 
-class Cycle:
+class ReferenceCycle:
     """An object that refers to itself, so it lives until the interpreter ends."""
 
     def __init__(self, lock: Lock) -> None:
@@ -27,7 +27,7 @@ class Cycle:
         self.me = self
 
 
-def a_lock(urls: list[str], engine_kind: str, name: str, **options: Any) -> Lock:
+def make_lock(urls: list[str], engine_kind: str, name: str, **options: Any) -> Lock:
     """Make a lock that is renewed every half second."""
     return lock_on(urls, engine_kind, name, 1.5 * SLACK, renew=True, node_timeout=0.2 * SLACK, **options)
 
@@ -40,38 +40,38 @@ def take(lock: Lock) -> Lock:
     return lock
 
 
-def complain(*said: object) -> None:
+def report_loss(*arguments: object) -> None:
     """The ``on_lost`` callback. No lock is lost here, so a call is an error."""
-    print("on_lost was called", *said, file=sys.stderr)
+    print("on_lost was called", *arguments, file=sys.stderr)
 
 
 def hold(urls: list[str], engine_kind: str, holding: str) -> None:
     """Hold a lock in the way that ``holding`` names."""
     name = holding.replace(" ", "-")
     if holding == "in a global":
-        held.append(take(a_lock(urls, engine_kind, name)))
+        held.append(take(make_lock(urls, engine_kind, name)))
     elif holding == "by a thread":
         taken = threading.Event()
 
         def run() -> None:
-            mine = take(a_lock(urls, engine_kind, name))
+            own_lock = take(make_lock(urls, engine_kind, name))
             taken.set()
             threading.Event().wait()
-            mine.release()
+            own_lock.release()
 
         threading.Thread(target=run, daemon=True).start()
         assert taken.wait(10 * SLACK)
     elif holding == "in a cycle":
-        Cycle(take(a_lock(urls, engine_kind, name)))
+        ReferenceCycle(take(make_lock(urls, engine_kind, name)))
     elif holding == "with on_lost":
-        held.append(take(a_lock(urls, engine_kind, name, on_lost=complain)))
+        held.append(take(make_lock(urls, engine_kind, name, on_lost=report_loss)))
     elif holding == "while a thread waits for it":
-        held.append(take(a_lock(urls, engine_kind, name)))
-        waiting = a_lock(urls, engine_kind, name, sleep=60)
+        held.append(take(make_lock(urls, engine_kind, name)))
+        waiting = make_lock(urls, engine_kind, name, sleep=60)
         threading.Thread(target=waiting.acquire, daemon=True).start()
         eventually(lambda: waiting._wait_queue.waiters)
     elif holding == "while a thread waits for its loss":
-        lock = take(a_lock(urls, engine_kind, name))
+        lock = take(make_lock(urls, engine_kind, name))
         held.append(lock)
         threading.Thread(target=lock.lost.wait, daemon=True).start()
     else:

@@ -8,11 +8,11 @@ from redbolt.local import LocalCluster, LocalNodes
 
 from .clients import eventually
 from .proxy import FaultProxy
-from .tls import Certificate, TlsFront
+from .tls import Certificate, TlsProxy
 
 
 class DistantServers(ExitStack):
-    """Each method starts servers that are a round trip of so many seconds away, and returns their URLs."""
+    """Each method starts servers with ``round_trip`` seconds of added RTT, and returns their URLs."""
 
     def __init__(self, folder):
         super().__init__()
@@ -23,7 +23,7 @@ class DistantServers(ExitStack):
         return Certificate(self._folder)
 
     def _proxy(self, node, round_trip, tls):
-        target = self.enter_context(TlsFront(node, self._certificate)) if tls else node
+        target = self.enter_context(TlsProxy(node, self._certificate)) if tls else node
         proxy = self.enter_context(FaultProxy((target.host, target.port)))
         proxy.delay(round_trip / 2, round_trip / 2)
         return proxy
@@ -38,7 +38,9 @@ class DistantServers(ExitStack):
         return [self._url("redis", self._proxy(node, round_trip, tls), tls, "/1") for node in nodes]
 
     def sentinel(self, round_trip, tls):
-        """The sentinel names the proxy of the primary. It cannot log in there, but does not give up yet."""
+        """The sentinel announces the primary's proxy. It cannot authenticate there, but its
+        ``down-after-milliseconds`` is too long for that to matter.
+        """
         [node] = self.enter_context(LocalNodes(1, password="secret"))
         primary = self._proxy(node, round_trip, tls)
         sentinels = LocalNodes(1, config=("--sentinel",))
@@ -52,16 +54,16 @@ class DistantServers(ExitStack):
         return self._url("sentinel", proxy, tls, "/main/1", "sentinel_password=secret")
 
     def cluster(self, round_trip, tls):
-        """The servers name one another's proxies. The URL has only the first one."""
+        """Each cluster node announces its proxy's port. The URL lists only the first proxy."""
         cluster = self.enter_context(LocalCluster(replicas=0, node_timeout=5))
         proxies = [self._proxy(node, round_trip, tls) for node in cluster]
         for node, proxy in zip(cluster, proxies, strict=True):
             send_command(node, "CONFIG", "SET", "cluster-announce-port", proxy.port)
 
-        def named_ports():
+        def announced_ports():
             return {int(row[2][1]) for node in cluster for row in send_command(node, "CLUSTER", "SLOTS")}
 
-        eventually(lambda: named_ports() == {proxy.port for proxy in proxies}, 30)
+        eventually(lambda: announced_ports() == {proxy.port for proxy in proxies}, 30)
         for node in cluster:
             send_command(node, "CONFIG", "SET", "requirepass", "secret")
         return self._url("cluster", proxies[0], tls)

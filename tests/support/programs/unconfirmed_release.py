@@ -23,10 +23,10 @@ def tasks(url, engine):
 
 
 def children(url, engine):
-    """They end by `os._exit`. A child whose predecessor has left its key behind cannot get the lock."""
+    """Run children that end by `os._exit`. If one leaves its key behind, the next cannot get the lock."""
 
     def block():
-        for name in "first", "name":  # the first release starts a thread, which takes long enough to send it
+        for name in "first", "name":  # the first release is always sent, as it waits for a thread to start
             with redbolt.Lock(url, name, 600, engine=engine, confirm_release=False, blocking_timeout=10):
                 time.sleep(0.01)
 

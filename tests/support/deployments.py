@@ -1,4 +1,4 @@
-"""Locks that are held by a client that does not use the library, and threads that wait for them."""
+"""Test deployments: the servers of a lock, another client that can hold it, and threads that wait for it."""
 
 from __future__ import annotations
 
@@ -10,44 +10,44 @@ from typing import Any, NamedTuple, Self
 import redbolt
 from redbolt import Lock, ReentrantLock, ReleaseUnconfirmed
 
-from .clients import PATIENT, SLACK, Client, HasAddress, eventually, raw
+from .clients import LONG_NODE_TIMEOUT, SLACK, Client, HasAddress, eventually, raw
 from .proxy import Direction, FaultProxy
 from .requests import InBackground
 from .resp import NIL, OK, command, error, push, reply_length
-from .scripted import Peer, ScriptedNode
+from .scripted_node import Peer, ScriptedNode
 from .steps import Argv, Step, handshake, hang_up, unknown_command
-from .time_checks import Late, check_of_time
+from .timing_checks import TimingFailure, timing_check
 
 __all__ = [
-    "LIMITS",
     "LOCK_TYPES",
     "NAME",
-    "Cut",
+    "SERVER_LIMITATIONS",
     "Deployment",
-    "Limited",
+    "LimitedServer",
+    "OtherClient",
     "Outcome",
-    "Stranger",
-    "calls",
-    "let_go",
-    "settled",
+    "ProxiedDeployment",
+    "command_calls",
+    "release_with_retry",
+    "stable_count",
     "take_and_release",
 ]
 
 NAME = "name"
-FOREIGN = "somebody else's"
+FOREIGN_TOKEN = "somebody else's"
 LOCK_TYPES = {"Lock": 1, "RedLock": 5, "ReentrantLock": 1}
 """Each kind of lock, and its number of servers in the tests."""
-OWNER = "8743c9c0-0795-4907-87fd-6c719a6b4586:1"
+FOREIGN_OWNER = "8743c9c0-0795-4907-87fd-6c719a6b4586:1"
 
 
-class Stranger:
+class OtherClient:
     """A client of several servers that does not use the library; its connections stay open."""
 
     def __init__(self, servers: Sequence[HasAddress]) -> None:
         self._stack = ExitStack()
         self._clients = [self._stack.enter_context(Client(server)) for server in servers]
 
-    def __enter__(self) -> Stranger:
+    def __enter__(self) -> OtherClient:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -65,9 +65,9 @@ class Stranger:
         while count:
             found = reply_length(data, end)
             if found is None:
-                more = client.read()
-                assert more, "the server has hung up"
-                data += more
+                options = client.read()
+                assert options, "the server has hung up"
+                data += options
             else:
                 end, count = found, count - 1
         return data
@@ -83,8 +83,8 @@ class Outcome(NamedTuple):
     """The time at which it ended, by ``time.monotonic()``."""
 
 
-def let_go(lock: Lock | ReentrantLock) -> None:
-    """Release a lock; try again if the machine is too slow for the time limit per node."""
+def release_with_retry(lock: Lock | ReentrantLock) -> None:
+    """Release a lock, and retry if the request times out on a slow machine."""
     while True:
         try:
             lock.release()
@@ -100,32 +100,32 @@ def take_and_release(lock: Lock | ReentrantLock, **arguments: Any) -> Outcome:
     at = time.monotonic()
     if granted:
         left = lock.left()
-        with check_of_time():
+        with timing_check():
             assert lock.held
         try:
-            let_go(lock)
+            release_with_retry(lock)
         except redbolt.LockLost as error:
             if time.monotonic() - at < left:
                 raise
-            raise Late("the lease ran out before its release") from error
+            raise TimingFailure("the lease ran out before its release") from error
     assert lock.lease is None
     return Outcome(granted, at - started, at)
 
 
-def calls(server: HasAddress, *names: str) -> int:
+def command_calls(server: HasAddress, *names: str) -> int:
     """The number of times a server has run these commands since its statistics were last reset."""
     stats = raw(server, "INFO", "commandstats")
     return sum(int(stats.get(f"cmdstat_{name.lower()}", {"calls": 0})["calls"]) for name in names)
 
 
 def ttl_queries(server: HasAddress) -> int:
-    """The PTTL commands that track a key. The script of the queue runs one too, together with a TIME."""
+    """Count the PTTL commands that track a key, without those of the queue script, which also runs TIME."""
     stats = raw(server, "INFO", "commandstats")
     queries, joins = (int(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("pttl", "time"))
     return queries - joins
 
 
-def settled(count: Callable[[], int]) -> int:
+def stable_count(count: Callable[[], int]) -> int:
     """Wait until a count does not change any more, and return it. A request ends when a quorum has replied,
     while other servers may still run the command.
     """
@@ -157,8 +157,8 @@ class Deployment:
         self.lock_type, self.engine_kind, self.classes = lock_type, engine_kind, classes
         self.servers = list(servers)[: LOCK_TYPES[lock_type]]
         self.urls = [server.url for server in self.servers] if urls is None else list(urls)
-        self.stranger = Stranger(self.servers)
-        self.stranger.ask(["CONFIG", "RESETSTAT"])
+        self.other_client = OtherClient(self.servers)
+        self.other_client.ask(["CONFIG", "RESETSTAT"])
         self.writes = 0
         """The number of times that the other client has acquired or renewed the lock."""
 
@@ -166,7 +166,7 @@ class Deployment:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.stranger.__exit__()
+        self.other_client.__exit__()
 
     def in_order(self) -> list[HasAddress]:
         """The servers in the order in which waiters query them."""
@@ -182,66 +182,68 @@ class Deployment:
         classes = classes or self.classes
         options = {"sleep": 60.0, "engine": self.engine_kind, **options}
         if self.lock_type == "RedLock":
-            options.setdefault("node_timeout", PATIENT)
+            options.setdefault("node_timeout", LONG_NODE_TIMEOUT)
             return classes.RedLock(self.urls, name, timeout, **options)
         return getattr(classes, self.lock_type)(self.urls[0], name, timeout, **options)
 
-    def looks(self) -> int:
+    def ttl_query_count(self) -> int:
         """The number of TTL queries on the server that has received most of them."""
         return max(map(ttl_queries, self.servers))
 
     def waiter(self, lock: Lock | ReentrantLock | None = None, **arguments: Any) -> InBackground[Outcome]:
         """Start a thread that acquires the lock; returns when its first attempt has failed and it waits."""
-        before = self.looks()
+        before = self.ttl_query_count()
         acquiring = lock or self.lock()
         waiting = InBackground(lambda: take_and_release(acquiring, **arguments))
-        eventually(lambda: self.looks() > before, what="it listens")
+        eventually(lambda: self.ttl_query_count() > before, what="it listens")
         return waiting
 
     # ---- the other client's side ----
 
-    def take(self, ttl_ms: int | None = 20_000, name: str = NAME, token: str = FOREIGN) -> None:
+    def take(self, ttl_ms: int | None = 20_000, name: str = NAME, token: str = FOREIGN_TOKEN) -> None:
         """Acquire the lock in one step, even if it is held."""
-        life = () if ttl_ms is None else ("PX", ttl_ms)
+        expiry = () if ttl_ms is None else ("PX", ttl_ms)
         self.writes += 1
         if self.lock_type != "ReentrantLock":
-            self.stranger.ask(["SET", name, token, *life])
+            self.other_client.ask(["SET", name, token, *expiry])
             return
         expire = [] if ttl_ms is None else [["PEXPIRE", name, ttl_ms]]
-        owner = OWNER if token == FOREIGN else f"{OWNER}{token}"
-        self.stranger.ask(["MULTI"], ["DEL", name], ["HSET", name, owner, 1], *expire, ["EXEC"])
+        owner = FOREIGN_OWNER if token == FOREIGN_TOKEN else f"{FOREIGN_OWNER}{token}"
+        self.other_client.ask(["MULTI"], ["DEL", name], ["HSET", name, owner, 1], *expire, ["EXEC"])
 
     def renew(self, ttl_ms: int = 20_000, name: str = NAME) -> None:
         """Set a new TTL."""
         self.writes += 1
-        self.stranger.ask(["PEXPIRE", name, ttl_ms])
+        self.other_client.ask(["PEXPIRE", name, ttl_ms])
 
     def free(self, name: str = NAME, publish: bool = True) -> float:
-        """Release the lock as a client of another library would; returns the time before that."""
+        """Release the lock as another library's client would. Return the time just before the release."""
         started = time.monotonic()
         if self.lock_type == "ReentrantLock" and publish:
             channel = f"redisson_lock__channel:{{{name}}}"
-            self.stranger.ask(["MULTI"], ["DEL", name], ["PUBLISH", channel, 0], ["EXEC"])
+            self.other_client.ask(["MULTI"], ["DEL", name], ["PUBLISH", channel, 0], ["EXEC"])
         else:
-            self.stranger.ask(["DEL", name])
+            self.other_client.ask(["DEL", name])
         return started
 
 
-class Cut(Deployment):
+class ProxiedDeployment(Deployment):
     """A `Deployment` whose servers can become unreachable."""
 
-    def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress], **more: Any) -> None:
+    def __init__(
+        self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress], **options: Any
+    ) -> None:
         self._stack = ExitStack()
         self.proxies = [
-            self._stack.enter_context(FaultProxy(one)) for one in list(servers)[: LOCK_TYPES[lock_type]]
+            self._stack.enter_context(FaultProxy(server)) for server in list(servers)[: LOCK_TYPES[lock_type]]
         ]
-        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies], **more)
+        super().__init__(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies], **options)
 
     def __exit__(self, *error: object) -> None:
         super().__exit__()
         self._stack.close()
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Reset the connections and refuse new ones."""
         for proxy in self.proxies:
             proxy.refuse()
@@ -252,13 +254,13 @@ class Cut(Deployment):
         for proxy in self.proxies:
             proxy.hold(direction)
 
-    def heal(self) -> None:
+    def clear_faults(self) -> None:
         """End the faults and deliver the data that was held."""
         for proxy in self.proxies:
-            proxy.heal()
+            proxy.clear_faults()
 
 
-class Limited:
+class LimitedServer:
     """A scripted server that stores one lock and lacks a feature.
 
     Args:
@@ -275,10 +277,10 @@ class Limited:
 
     def _answer(self, argv: Argv) -> bytes | Step:
         name = argv[0].upper()
-        if any(word.startswith(b"redbolt_queue:") for word in argv):
+        if any(argument.startswith(b"redbolt_queue:") for argument in argv):
             return b"+watch 0 1\r\n" if b"join" in argv else b":0\r\n"
         if name in (b"SET", b"EVALSHA", b"EVAL"):
-            if b"NX" not in argv and not any(b"hset" in word for word in argv) and name != b"EVALSHA":
+            if b"NX" not in argv and not any(b"hset" in argument for argument in argv) and name != b"EVALSHA":
                 self.taken = False
                 return b":1\r\n"
             if name == b"EVALSHA":
@@ -303,7 +305,7 @@ class Limited:
         for peer in self.subscribers:
             peer.send(push("message", channel, 0))
 
-    def __enter__(self) -> Limited:
+    def __enter__(self) -> LimitedServer:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -311,10 +313,10 @@ class Limited:
 
 
 def is_tracking(argv: Argv) -> bool:
-    return [word.upper() for word in argv[:2]] == [b"CLIENT", b"TRACKING"]
+    return [argument.upper() for argument in argv[:2]] == [b"CLIENT", b"TRACKING"]
 
 
-LIMITS: dict[str, tuple[Callable[[Argv], bytes | Step | None], bool]] = {
+SERVER_LIMITATIONS: dict[str, tuple[Callable[[Argv], bytes | Step | None], bool]] = {
     # the replies to the handshake, and whether clients can subscribe to channels with RESP3
     "no HELLO": (lambda argv: unknown_command(argv) if argv[0] == b"HELLO" else handshake(argv), False),
     "no RESP3": (

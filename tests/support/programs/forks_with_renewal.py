@@ -25,10 +25,10 @@ from redbolt._base import process as _process
 from tests.support.clients import SLACK, eventually, fd_count, open_descriptors, open_sockets, thread_count
 from tests.support.monitor import Monitor
 from tests.support.programs import main
-from tests.support.programs.forks import check_exit, clients, fork, result
-from tests.support.programs.holding import check_held
-from tests.support.programs.places import lock_on
-from tests.support.time_checks import check_of_time
+from tests.support.programs.forks import check_exit, child_result, client_addresses, fork
+from tests.support.programs.lease_checks import check_held
+from tests.support.programs.lock_factories import lock_on
+from tests.support.timing_checks import timing_check
 
 LEASE = 0.4 * SLACK
 DELETES = {"DEL", ".DEL", "DELEX", ".DELEX", "DELIFEQ", ".DELIFEQ", ".HDEL", "UNLINK"}
@@ -43,7 +43,7 @@ class Address:
         self.port = int(port)
 
 
-def a_lock(lock_type: str, urls: list[str], engine_kind: str, name: str = "name", **options: Any) -> Any:
+def make_lock(lock_type: str, urls: list[str], engine_kind: str, name: str = "name", **options: Any) -> Any:
     """Make a renewed lock with a lease of `LEASE`."""
     options = {"timeout": LEASE, "renew": True, "node_timeout": 2 * SLACK, **options}
     if lock_type == "ReentrantLock":
@@ -56,28 +56,28 @@ def descriptors() -> set[str]:
     return {f"{fd} {status.st_dev}:{status.st_ino}" for fd, status in open_descriptors().items()}
 
 
-def renewals(lock: Any) -> int:
+def renewal_count(lock: Any) -> int:
     """How often the lease of a lock was renewed."""
     return int(lock.lease.renewal.renewed)
 
 
-def outlives(lock: Any, leases: int) -> None:
-    """Check that a lock is renewed for the length of so many leases, and is still held after that."""
+def assert_renewed_for(lock: Any, leases: int) -> None:
+    """Check that a lock is renewed for ``leases`` lease lengths, and is still held after that."""
     lease = lock.lease
     ends_ns = _clock.now_ns() + int(leases * LEASE * 1e9)
     eventually(lambda: _clock.now_ns() >= ends_ns or not lease.held, leases * LEASE + 5)
     assert lock.lease is lease
     check_held(lease)
-    with check_of_time():
-        assert renewals(lock) >= leases
+    with timing_check():
+        assert renewal_count(lock) >= leases
         assert lock.owned()
 
 
-def is_refused(lock: Any, parent_holds_until_ns: int) -> None:
+def assert_refused(lock: Any, parent_holds_until_ns: int) -> None:
     """Check that a child cannot acquire its parent's lock, which was valid until that time at the fork."""
     got = lock.acquire(blocking=False)
     assert not (got and _clock.now_ns() < parent_holds_until_ns), "parent and child both hold the lock"
-    with check_of_time():
+    with timing_check():
         assert got is False
 
 
@@ -108,10 +108,10 @@ def by_multiprocessing(body: Callable[[], Any]) -> Callable[[], Any]:
 
 def by_fork(body: Callable[[], Any]) -> Callable[[], Any]:
     """Like `by_multiprocessing`, but with os.fork; the child ends as a program does."""
-    return functools.partial(result, fork(body))
+    return functools.partial(child_result, fork(body))
 
 
-WAYS = {"os.fork": by_fork, "multiprocessing": by_multiprocessing}
+FORK_METHODS = {"os.fork": by_fork, "multiprocessing": by_multiprocessing}
 HELD_AT_EXIT: list[Any] = []  # a lock in a local variable would be dropped, with a warning, before the exit
 
 
@@ -122,14 +122,14 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
     """
     before = descriptors()
     lost: list[str] = []
-    lock = a_lock(lock_type, urls, engine_kind, on_lost=lambda lease, reason: lost.append(reason))
+    lock = make_lock(lock_type, urls, engine_kind, on_lost=lambda lease, reason: lost.append(reason))
     done, taken = threading.Event(), threading.Event()
     leases: list[Any] = []
 
-    def give_back() -> None:
-        count = renewals(lock)
-        eventually(lambda: renewals(lock) > count)  # renewal continues after the fork
-        with check_of_time(LockLost):
+    def check_and_release() -> None:
+        count = renewal_count(lock)
+        eventually(lambda: renewal_count(lock) > count)  # renewal continues after the fork
+        with timing_check(LockLost):
             assert lock.owned()
             lock.release()
 
@@ -138,7 +138,7 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         leases.append(lock.lease)
         taken.set()
         done.wait()
-        give_back()
+        check_and_release()
 
     if holder == "another thread":
         thread = threading.Thread(target=hold, daemon=True)  # so that a failed check ends the program
@@ -149,16 +149,16 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         leases.append(lock.lease)
     lease = leases[0]
     eventually(lambda: lease.renewal.renewed >= 2)
-    ours = descriptors() - before
-    assert ours
+    library_fds = descriptors() - before
+    assert library_fds
     monitors = [Monitor(Address(url)) for url in urls]
-    connections = [clients(url) for url in urls]
+    connections = [client_addresses(url) for url in urls]
     valid_until_ns = lease.renewal.valid_until_ns
     check_held(lease)
 
     def child() -> list[str]:
         assert not lease.held
-        left = descriptors() & ours
+        left = descriptors() & library_fds
         assert not left, left
         assert lease.left() == 0.0
         assert not lock.held
@@ -169,45 +169,47 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         if holder != "another thread":
             assert lock.lost.is_set()
         assert not lock.owned()
-        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+        for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             try:
-                verb()
+                operation()
             except LockNotOwned as error:
-                told = type(error)
+                error_type = type(error)
             else:
                 raise AssertionError("the child may do this")
-            assert told is LockNotOwned
-        assert [clients(url) for url in urls] == connections  # the child has opened no connections
-        with check_of_time():
+            assert error_type is LockNotOwned
+        assert [client_addresses(url) for url in urls] == connections  # the child has opened no connections
+        with timing_check():
             assert not lost
-        is_refused(lock, valid_until_ns)
-        own = a_lock(lock_type, urls, engine_kind, "the child's own")
+        assert_refused(lock, valid_until_ns)
+        own = make_lock(lock_type, urls, engine_kind, "the child's own")
         assert own.acquire()
-        outlives(own, 3)
-        again = a_lock(lock_type, urls, engine_kind, "the child's second")
-        with check_of_time(LockLost), again:
+        assert_renewed_for(own, 3)
+        again = make_lock(lock_type, urls, engine_kind, "the child's second")
+        with timing_check(LockLost), again:
             token = again.lease.token.decode()
         HELD_AT_EXIT.append(own)
         return [own.lease.token.decode(), token]
 
-    sent = WAYS[api](child)()
+    sent = FORK_METHODS[api](child)()
     check_held(lease)
-    with check_of_time():
+    with timing_check():
         assert not lost
     tokens = {*sent, lease.token.decode()}
     assert len(tokens) == 3
     if lock_type == "ReentrantLock":
         assert len({token.rpartition(":")[0] for token in tokens}) == 2  # one client id per process
     for monitor in monitors:
-        deletes = [words for name, *words in monitor.seen() if name in DELETES]
-        assert not any("name" in words or lease.token.decode() in words for words in deletes), deletes
+        deletes = [arguments for name, *arguments in monitor.seen() if name in DELETES]
+        assert not any("name" in arguments or lease.token.decode() in arguments for arguments in deletes), (
+            deletes
+        )
         monitor.close()
     if holder == "another thread":
         done.set()
         thread.join()
     else:
-        give_back()
-    with check_of_time():
+        check_and_release()
+    with timing_check():
         assert lost == []
 
 
@@ -226,8 +228,8 @@ def hold_until_lost(lock: redbolt.Lock, stop: threading.Event) -> int:
 
 
 def lock_in_the_child(urls: list[str], engine_kind: str) -> bool:
-    for some in (urls, urls[:1]):
-        with lock_on(some, engine_kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
+    for lock_urls in (urls, urls[:1]):
+        with lock_on(lock_urls, engine_kind, f"child {os.getpid()}", node_timeout=2, renew=True) as lock:
             assert lock.held
     redbolt.close()
     return True
@@ -236,8 +238,8 @@ def lock_in_the_child(urls: list[str], engine_kind: str) -> bool:
 def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     """Fork while other threads send requests and while leases that are about to expire are renewed."""
     # Complete all imports before the first fork.
-    with check_of_time(LockLost), a_lock("", urls, engine_kind) as first:
-        eventually(lambda: renewals(first))
+    with timing_check(LockLost), make_lock("", urls, engine_kind) as first:
+        eventually(lambda: renewal_count(first))
     redbolt.close()
     eventually(lambda: not open_sockets())
     before = fd_count(), thread_count()
@@ -246,19 +248,19 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     counts = [0] * 6
 
     def work(number: int) -> None:
-        some = urls if number % 2 else urls[:1]
+        lock_urls = urls if number % 2 else urls[:1]
         try:
             while not stop.is_set():
-                with lock_on(some, engine_kind, f"busy {number}", node_timeout=2) as lock:
+                with lock_on(lock_urls, engine_kind, f"busy {number}", node_timeout=2) as lock:
                     lock.extend(1)
                 counts[number] += 1
         except BaseException:
             problems.append(traceback.format_exc())
 
-    def keep(number: int) -> None:
+    def hold_renewed(number: int) -> None:
         """Hold a lock until its renewal fails; repeat."""
-        some = urls if number % 2 else urls[:1]
-        lock = lock_on(some, engine_kind, f"kept {number}", 0.09, renew=True, node_timeout=2)
+        lock_urls = urls if number % 2 else urls[:1]
+        lock = lock_on(lock_urls, engine_kind, f"kept {number}", 0.09, renew=True, node_timeout=2)
         try:
             while not stop.is_set():
                 if lock.acquire(blocking_timeout=1):
@@ -266,7 +268,9 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
         except BaseException:
             problems.append(traceback.format_exc())
 
-    threads = [threading.Thread(target=keep if number >= 2 else work, args=(number,)) for number in range(6)]
+    threads = [
+        threading.Thread(target=hold_renewed if number >= 2 else work, args=(number,)) for number in range(6)
+    ]
     for thread in threads:
         thread.start()
 
@@ -274,12 +278,12 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     for i in range(times):
         time.sleep(random.uniform(0, 0.005))
         end = os._exit if i % 10 else sys.exit  # os._exit is faster
-        assert result(fork(child, end)) is True  # type: ignore[arg-type]
+        assert child_result(fork(child, end)) is True  # type: ignore[arg-type]
     stop.set()
     for thread in threads:
         thread.join()
     assert not problems, problems[0]
-    with check_of_time():
+    with timing_check():
         assert all(count >= 5 for count in counts), counts
     redbolt.close()
     eventually(lambda: fd_count() <= before[0] and thread_count() <= before[1], 5, f"{before} again")
@@ -308,41 +312,41 @@ def fork_in_c(body: Callable[[], Any]) -> tuple[int, int]:
     os._exit(code)
 
 
-def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times: int) -> None:
+def forked_in_c(lock_type: str, urls: list[str], engine_kind: str, times: int) -> None:
     """A child forked in C does not own its parent's lock, and has its own client id and connections."""
     before = descriptors()
-    lock = a_lock(lock_type, urls, engine_kind, timeout=1 * SLACK)
+    lock = make_lock(lock_type, urls, engine_kind, timeout=1 * SLACK)
     assert lock.acquire()
     lease = lock.lease
     eventually(lambda: lease.renewal.renewed >= 2)
-    ours = descriptors() - before
+    library_fds = descriptors() - before
     parent = _process.generation
-    assert ours
+    assert library_fds
 
     def child() -> str:
         assert not lock.held
-        assert not descriptors() & ours, descriptors() & ours
+        assert not descriptors() & library_fds, descriptors() & library_fds
         assert lease.lost.is_set()
         assert lock.left() == 0.0
         assert _process.generation != parent
-        for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+        for operation in (lock.release, lock.reacquire, lambda: lock.extend(1)):
             try:
-                verb()
+                operation()
             except LockNotOwned as error:
-                told = type(error)
+                error_type = type(error)
             else:
                 raise AssertionError("the child may do this")
-            assert told is LockNotOwned
-        is_refused(lock, valid_until_ns)
-        own = a_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
+            assert error_type is LockNotOwned
+        assert_refused(lock, valid_until_ns)
+        own = make_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)
         assert own.acquire()
-        eventually(lambda: renewals(own))  # renewed by the child's own watchdog
+        eventually(lambda: renewal_count(own))  # renewed by the child's own watchdog
         token = own.lease.token.decode()
-        with check_of_time(LockLost):
+        with timing_check(LockLost):
             own.release()
         return str(token)
 
-    def is_quiet() -> bool:
+    def is_between_renewals() -> bool:
         """Whether the last renewal has ended and the next one is not due yet. Otherwise Python itself may
         hang in the child, if another thread was waiting for the GIL during the fork.
         """
@@ -350,16 +354,16 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
 
     tokens = [lease.token.decode()]
     for _ in range(times):
-        eventually(is_quiet)
+        eventually(is_between_renewals)
         valid_until_ns = lease.renewal.valid_until_ns
-        tokens.append(result(fork_in_c(child), may_hang=True))
+        tokens.append(child_result(fork_in_c(child), may_hang=True))
         check_held(lease)
     assert len(set(tokens)) == times + 1
     if lock_type == "ReentrantLock":
         assert len({token.rpartition(":")[0] for token in tokens}) == times + 1
-    count = renewals(lock)
-    eventually(lambda: renewals(lock) > count)
-    with check_of_time(LockLost):
+    count = renewal_count(lock)
+    eventually(lambda: renewal_count(lock) > count)
+    with timing_check(LockLost):
         assert lock.owned()
         lock.release()
 
@@ -367,18 +371,20 @@ def behind_pythons_back(lock_type: str, urls: list[str], engine_kind: str, times
 def without_a_lease(urls: list[str], engine_kind: str) -> None:
     """Calls that need no acquired lock object do not use the parent's connections either."""
     with redbolt.RedLock(urls, "name", engine=engine_kind, node_timeout=2 * SLACK) as lock:
-        before = [clients(url) for url in urls]
+        before = [client_addresses(url) for url in urls]
 
         def child() -> list[bool]:
             locked = lock.locked()
             grant = lock.lock("by key", 5000)
             assert grant["token"] is not None
             # The child opens its own connections:
-            eventually(lambda: all(clients(url) - old for url, old in zip(urls, before, strict=True)))
+            eventually(
+                lambda: all(client_addresses(url) - old for url, old in zip(urls, before, strict=True))
+            )
             return [locked, grant["validity"], lock.unlock("by key", grant["token"])]
 
         for _ in range(3):
-            assert all(result(fork_in_c(child)))
+            assert all(child_result(fork_in_c(child)))
         assert lock.owned()
 
 
