@@ -9,9 +9,9 @@ import pytest
 
 import redbolt.asyncio
 from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
-from tests.simulation.data import Commands
-from tests.simulation.overtaking import play_overtaking
-from tests.simulation.scene import Simulation
+from tests.simulation.commands import Commands
+from tests.simulation.overtaking import simulate_overtaking
+from tests.simulation.scenario import Simulation
 from tests.simulation.turns import Turns
 from tests.simulation.world import Server
 
@@ -155,7 +155,7 @@ async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(
     assert await first.acquire()
     await asyncio.sleep(1)
     Commands(servers[0])(b"DEL", b"name")
-    servers[1].crash(forgets=True)
+    servers[1].crash(loses_data=True)
     servers[1].start()
     await asyncio.sleep(2)
 
@@ -187,7 +187,7 @@ def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(seed):
-    assert play_overtaking(seed).grants >= 150
+    assert simulate_overtaking(seed).grants >= 150
 
 
 @pytest.mark.gate
@@ -195,7 +195,7 @@ def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(s
 @pytest.mark.parametrize(("lost", "runs"), [(1, 3), (30, 1)])
 def test_dead_waiters_leave_the_lock_idle_only_for_a_bounded_time(lost, runs):
     def loses_waiters(run):
-        return len(run.absent) == lost and len(run.servers) == 1 and not run.outsiders
+        return len(run.lost_clients) == lost and len(run.servers) == 1 and not run.outsiders
 
     for outcome in play_turns_with(loses_waiters, runs):
         assert outcome.grants >= 60
@@ -207,7 +207,7 @@ def test_dead_waiters_leave_the_lock_idle_only_for_a_bounded_time(lost, runs):
 @pytest.mark.parametrize("queued", [True, False], ids=["in the queue", "outside the queue"])
 def test_no_fault_leaves_a_free_lock_unused_for_over_two_seconds(fault, queued):
     def has_the_fault(run):
-        return run.fault.__name__ == fault and run.outsiders == (0 if queued else len(run.living))
+        return run.fault.__name__ == fault and run.outsiders == (0 if queued else len(run.live_clients))
 
     for outcome in play_turns_with(has_the_fault, runs=2):
         assert outcome.grants >= 30

@@ -13,12 +13,12 @@ import pytest
 
 from tests.simulation import (
     MUTANTS,
-    play,
-    play_hot_lock,
-    play_turns,
+    simulate_exclusion,
+    simulate_hot_lock,
+    simulate_turns,
 )
-from tests.simulation.__main__ import scenes_for
-from tests.simulation.play import play_unconfirmed
+from tests.simulation.__main__ import scenarios_for
+from tests.simulation.mutual_exclusion import simulate_unconfirmed
 from tests.support.programs import finish
 
 
@@ -33,7 +33,7 @@ def simulate(*arguments: str) -> subprocess.Popen[str]:
 
 @pytest.mark.slow
 def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
-    seen = sum((play_hot_lock(seed).seen for seed in range(6)), Counter[str]())
+    seen = sum((simulate_hot_lock(seed).seen for seed in range(6)), Counter[str]())
     assert seen["told 'reserved'"] >= 10
     faults = {"messages late", "messages lost", "frozen", "evicted", "foreign holders"}
     assert faults | {"told 'first'", "told 'again'"} <= set(seen)
@@ -41,15 +41,15 @@ def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
 
 @pytest.mark.slow
 def test_each_waiter_gets_its_turns() -> None:
-    assert play_turns(6).seen["turns counted"] >= 60
+    assert simulate_turns(6).seen["turns counted"] >= 60
 
 
 @pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    scenes = scenes_for(None)
+    scenes = scenarios_for(None)
     outcomes = [scene(3) for scene in scenes]
-    play(4)
+    simulate_exclusion(4)
     assert [scene(3) for scene in scenes] == outcomes
     with simulate("--first", "3", "--seeds", "1", "--processes", "1") as process:
         assert f" {sum(one.events for one in outcomes)} events" in finish(process, 150)
@@ -57,9 +57,9 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
 
 @pytest.mark.slow
 def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
-    outcome = play_hot_lock(3)
+    outcome = simulate_hot_lock(3)
     monkeypatch.setattr("redbolt._operations.contended_fast_path.time", itertools.count().__next__)
-    assert play_hot_lock(3) == outcome
+    assert simulate_hot_lock(3) == outcome
 
 
 FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scene in which nothing else wakes a waiter
@@ -76,4 +76,4 @@ def test_mistakes_are_found(mutant: str) -> None:
 @pytest.mark.slow
 @pytest.mark.gate
 def test_releases_whose_replies_nobody_waits_for():
-    assert sum(play_unconfirmed(seed).seen["grants"] for seed in range(3)) > 10
+    assert sum(simulate_unconfirmed(seed).seen["grants"] for seed in range(3)) > 10

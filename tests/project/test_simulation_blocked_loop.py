@@ -2,13 +2,13 @@
 
 import asyncio
 
-from tests.simulation import play_blocked_loop
+from tests.simulation import simulate_blocked_loop
 from tests.simulation.blocked_loop import BlockedLoop
-from tests.simulation.play import NAME
+from tests.simulation.mutual_exclusion import NAME
 
 
 def test_nobody_enters_without_a_valid_lease():
-    seen = play_blocked_loop(8).seen
+    seen = simulate_blocked_loop(8).seen
     assert seen["blocked beyond a lease"]
     assert seen["grants without waiting"]
 
@@ -20,8 +20,8 @@ class StoppedServer(BlockedLoop):
     leases_ms = (500,)
 
     async def run(self):
-        self.forgets = False
-        self.tasks = self.trying = []
+        self.loses_data = False
+        self.tasks = self.polling_tasks = []
         server, *_ = self.world.servers.values()
         lock = self.lock(0)
         self.calls += 4
@@ -35,7 +35,7 @@ class StoppedServer(BlockedLoop):
             await asyncio.sleep(0.02)
             server.up_ns = lambda: 3600 * 10**9
         await asyncio.sleep(600)  # the client gives up the connection
-        self.heal(server)
+        self.restore_server(server)
         assert server.get(NAME) == token
 
         await self.finish(clients=1)

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from tests.simulation import Violation, play_recovery
+from tests.simulation import Violation, simulate_recovery
 from tests.simulation.recovery import KINDS
 from tests.simulation.sockets import Socket
 from tests.simulation.world import Server, World
@@ -29,7 +29,7 @@ def connect(server):
 def violations(kind, mutant):
     for seed in range(40):
         try:
-            play_recovery(seed, mutant=mutant, kind=kind)
+            simulate_recovery(seed, mutant=mutant, kind=kind)
         except Violation as violation:
             yield str(violation)
 
@@ -47,7 +47,7 @@ def test_a_lost_connection_passes_nothing_and_never_ends_while_a_new_one_works()
     assert new.recv(100) == b"+PONG\r\n"
 
     lost.shutdown(socket.SHUT_WR)
-    server.crash(forgets=False)
+    server.crash(loses_data=False)
     run_to_the_end(server.world)
     with pytest.raises(BlockingIOError):
         lost.recv(100)
@@ -57,7 +57,7 @@ def test_a_lost_connection_passes_nothing_and_never_ends_while_a_new_one_works()
 @pytest.mark.every_combination
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_released_lock_is_free_soon_after_a_fault(kind):
-    seen = sum((play_recovery(seed, kind=kind).seen for seed in range(2)), Counter())
+    seen = sum((simulate_recovery(seed, kind=kind).seen for seed in range(2)), Counter())
     assert seen["silent loss"]
     assert seen["releases checked"]
 

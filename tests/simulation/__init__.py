@@ -1,5 +1,6 @@
-"""The library on simulated servers, in virtual time. The modules `play`, `late_undos`, `transactions`,
-`hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores` say what is run and checked.
+"""The library on simulated servers, in virtual time. The modules `mutual_exclusion`, `late_undos`,
+`transactions`, `hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores` each describe a
+scenario and its invariants.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -9,30 +10,30 @@ share one clock. The clock stands still while code runs. So a run depends only o
 at once, and every delay is exact.
 """
 
-from .blocked_loop import play_blocked_loop
-from .hot_lock import play_hot_lock
-from .late_undos import play_late_undos
+from .blocked_loop import simulate_blocked_loop
+from .hot_lock import simulate_hot_lock
+from .late_undos import simulate_late_undos
 from .mutants import MUTANTS
-from .overtaking import play_overtaking
-from .play import play
-from .recovery import play_recovery
-from .restores import play_restores
-from .scene import Outcome
-from .transactions import play_transactions
-from .turns import play_turns
+from .mutual_exclusion import simulate_exclusion
+from .overtaking import simulate_overtaking
+from .recovery import simulate_recovery
+from .restores import simulate_restores
+from .scenario import Outcome
+from .transactions import simulate_transactions
+from .turns import simulate_turns
 from .world import Violation
 
 __all__ = [
     "MUTANTS",
     "Outcome",
     "Violation",
-    "play",
-    "play_blocked_loop",
-    "play_hot_lock",
-    "play_late_undos",
-    "play_overtaking",
-    "play_recovery",
-    "play_restores",
-    "play_transactions",
-    "play_turns",
+    "simulate_blocked_loop",
+    "simulate_exclusion",
+    "simulate_hot_lock",
+    "simulate_late_undos",
+    "simulate_overtaking",
+    "simulate_recovery",
+    "simulate_restores",
+    "simulate_transactions",
+    "simulate_turns",
 ]

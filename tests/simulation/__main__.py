@@ -1,4 +1,4 @@
-"""Play many seeds, and report the first ones that fail.
+"""Run many seeds, and report the first ones that fail.
 
 python -m tests.simulation --seeds 1500 --events 2000
 python -m tests.simulation --first 1234 --seeds 1 --mutant drift
@@ -18,20 +18,20 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any, NamedTuple
 
-from tests.simulation.play import play_unconfirmed
+from tests.simulation.mutual_exclusion import simulate_unconfirmed
 
 from . import (
     MUTANTS,
     Violation,
-    play,
-    play_blocked_loop,
-    play_hot_lock,
-    play_late_undos,
-    play_overtaking,
-    play_recovery,
-    play_restores,
-    play_transactions,
-    play_turns,
+    simulate_blocked_loop,
+    simulate_exclusion,
+    simulate_hot_lock,
+    simulate_late_undos,
+    simulate_overtaking,
+    simulate_recovery,
+    simulate_restores,
+    simulate_transactions,
+    simulate_turns,
 )
 from .mutants import (
     BLOCKED_LOOP_MUTANTS,
@@ -44,14 +44,14 @@ from .mutants import (
     TURN_MUTANTS,
 )
 
-MOST_TOLD = 10
+MAX_REPORTED = 10
 PROGRESS_EVERY = 100  # seeds
 
 _found_mutants: set[str] = set()  # in this process
 
 
 class Result(NamedTuple):
-    """What has come of one seed."""
+    """The result of one seed."""
 
     seed: int
     violations: list[str]
@@ -59,52 +59,52 @@ class Result(NamedTuple):
     seen: Counter[str]
 
 
-def scenes_for(mutant: str | None) -> list[Callable[..., Any]]:
-    """Return the scene that can find the mutant, or all scenes if there is no mutant."""
+def scenarios_for(mutant: str | None) -> list[Callable[..., Any]]:
+    """Return the scenario that can detect the mutant, or all scenarios if there is no mutant."""
     if mutant is None:
         return [
-            play,
-            play_unconfirmed,
-            play_late_undos,
-            play_transactions,
-            play_hot_lock,
-            play_turns,
-            play_overtaking,
-            play_blocked_loop,
-            play_recovery,
-            play_restores,
+            simulate_exclusion,
+            simulate_unconfirmed,
+            simulate_late_undos,
+            simulate_transactions,
+            simulate_hot_lock,
+            simulate_turns,
+            simulate_overtaking,
+            simulate_blocked_loop,
+            simulate_recovery,
+            simulate_restores,
         ]
     if mutant in TURN_MUTANTS:
-        return [play_turns]
+        return [simulate_turns]
     if mutant in OVERTAKING_MUTANTS:
-        return [play_overtaking]
+        return [simulate_overtaking]
     if mutant in BLOCKED_LOOP_MUTANTS:
-        return [play_blocked_loop]
+        return [simulate_blocked_loop]
     if mutant in RECOVERY_MUTANTS:
-        return [play_recovery]
+        return [simulate_recovery]
     if mutant in RESTORE_MUTANTS:
-        return [play_restores]
+        return [simulate_restores]
     if mutant in QUEUE_MUTANTS:
-        return [play_hot_lock]
+        return [simulate_hot_lock]
     if mutant in LATE_UNDO_MUTANTS:
-        return [play_late_undos]
-    return [play_transactions if mutant in TRANSACTION_MUTANTS else play]
+        return [simulate_late_undos]
+    return [simulate_transactions if mutant in TRANSACTION_MUTANTS else simulate_exclusion]
 
 
-def one(seed: int, events: int, mutant: str | None) -> Result:
-    """Play one seed: each scene, or the one that can find the mutant."""
+def run_seed(seed: int, events: int, mutant: str | None) -> Result:
+    """Run one seed on each scenario, or only on the scenario that can detect the mutant."""
     result = Result(seed, [], 0, Counter())
-    if mutant in _found_mutants:  # what a failed run leaves behind would disturb further ones
+    if mutant in _found_mutants:  # the state that a failed run leaves would disturb later runs
         return result
-    for scene in scenes_for(mutant):
+    for scenario in scenarios_for(mutant):
         try:
-            outcome = scene(seed, events, mutant)
+            outcome = scenario(seed, events, mutant)
         except Violation as violation:
-            result.violations.append(f"{scene.__name__}: {violation}")
-        except Exception as error:  # of the library, in a client
+            result.violations.append(f"{scenario.__name__}: {violation}")
+        except Exception as error:  # the library raised it in a client
             if mutant is not None:  # a mutant that no longer fits the code must not count as found
                 raise
-            result.violations.append(f"{scene.__name__}: {error!r}")
+            result.violations.append(f"{scenario.__name__}: {error!r}")
         else:
             result.seen.update(outcome.seen)
             result = result._replace(events=result.events + outcome.events)
@@ -120,14 +120,14 @@ def main() -> int:
     parser.add_argument("--events", type=int, default=2000, help="of each; default 2000")
     parser.add_argument("--mutant", choices=MUTANTS, help="a mistake that has to be found")
     parser.add_argument("--processes", type=int, default=os.cpu_count() or 1, help="default: one per core")
-    wanted = parser.parse_args()
+    options = parser.parse_args()
     began, seen, events = time.monotonic(), Counter[str](), 0
     failed: list[Result] = []
-    seeds = range(wanted.first, wanted.first + wanted.seeds)
-    # Each scene begins with a collection, which need not look at the imported modules.
-    with ProcessPoolExecutor(wanted.processes, get_context("fork"), initializer=gc.freeze) as processes:
-        play_one = partial(one, events=wanted.events, mutant=wanted.mutant)
-        results = processes.map(play_one, seeds, chunksize=1 if wanted.mutant else 8)
+    seeds = range(options.first, options.first + options.seeds)
+    # Each scenario begins with a garbage collection. Freezing lets that skip the imported modules.
+    with ProcessPoolExecutor(options.processes, get_context("fork"), initializer=gc.freeze) as processes:
+        run = partial(run_seed, events=options.events, mutant=options.mutant)
+        results = processes.map(run, seeds, chunksize=1 if options.mutant else 8)
         for done, result in enumerate(results):
             if done and done % PROGRESS_EVERY == 0:
                 print(
@@ -137,15 +137,15 @@ def main() -> int:
             seen += result.seen
             if result.violations:
                 failed.append(result)
-                if len(failed) <= MOST_TOLD:
+                if len(failed) <= MAX_REPORTED:
                     print("\n".join(f"seed {result.seed}: {text}" for text in result.violations), flush=True)
-                if wanted.mutant is not None:  # one failing seed is enough for a mutant
+                if options.mutant is not None:  # one failing seed is enough for a mutant
                     processes.shutdown(cancel_futures=True)
                     break
-    told = ", ".join(f"{count} {what}" for what, count in seen.most_common())
-    print(f"{len(seeds)} seeds, {events} events in {time.monotonic() - began:.0f} s: {told}")
+    summary = ", ".join(f"{count} {what}" for what, count in seen.most_common())
+    print(f"{len(seeds)} seeds, {events} events in {time.monotonic() - began:.0f} s: {summary}")
     print(f"{len(failed)} seeds have found something")
-    return int(bool(failed) != (wanted.mutant is not None))
+    return int(bool(failed) != (options.mutant is not None))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""The run of `play`, in an event loop that is blocked from time to time, often for longer than a lease. The
-servers and the watchdog go on meanwhile. Some callers never wait: they try in a loop with ``blocking=False``.
+"""The `mutual_exclusion` scenario in an event loop that is blocked from time to time, often for longer than a
+lease. The servers and the watchdog keep running. Some callers never wait, but poll with ``blocking=False``.
 
-Besides the conditions of `play`, an acquire that returns True has a valid lease.
+There is one additional invariant: an acquire that returns True has a valid lease.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from redbolt import LockError
 from redbolt.asyncio import Lock
 from redbolt.lease import Lease
 
-from .loop import TURN_NS
-from .play import Play
-from .scene import Outcome
+from .loop import ITERATION_NS
+from .mutual_exclusion import MutualExclusion
+from .scenario import Outcome
 from .sockets import Socket
 from .world import MS, Violation
 
-__all__ = ["play_blocked_loop"]
+__all__ = ["simulate_blocked_loop"]
 
-TRYING_CLIENTS = 0, 9  # the first one shares its queue with callers that wait
+POLLING_CLIENTS = 0, 9  # the first one shares its queue with callers that wait
 
 
-class BlockedLoop(Play):
+class BlockedLoop(MutualExclusion):
     """The state of one run."""
 
     node_counts = (1, 1, 3)
@@ -36,24 +36,24 @@ class BlockedLoop(Play):
     def __init__(self, seed: int, events: int, mutant: str | None = None) -> None:
         super().__init__(seed, events, mutant)
         self.unblocked_ns = 0
-        self.writes = 0  # of tokens, on all servers
+        self.writes = 0  # token writes, on all servers
 
-    def got(self, lease: Lease | None) -> None:
+    def record_grant(self, lease: Lease | None) -> None:
         if lease is None or not lease.held:
             raise Violation(f"an acquire has returned True without a valid lease: {lease}")
-        super().got(lease)
+        super().record_grant(lease)
 
-    def in_time(self, begun_ns: int, limit: float, what: str) -> None:
-        """A call during which the loop was blocked counts from the end of that, and has a second more. So has
-        one that begins before the loop has run its overdue timers.
+    def check_duration(self, begun_ns: int, limit: float, what: str) -> None:
+        """If the loop was blocked during a call, time the call from the end of the block, and allow one more
+        second. The same applies to a call that begins before the loop has run its overdue timers.
         """
-        if begun_ns <= self.unblocked_ns + TURN_NS:
+        if begun_ns <= self.unblocked_ns + ITERATION_NS:
             begun_ns = max(begun_ns, self.unblocked_ns)
             limit += 1.0  # the engine gives a request more time in a loop that was late
-        super().in_time(begun_ns, limit, what)
+        super().check_duration(begun_ns, limit, what)
 
-    def block(self) -> None:
-        """Let time pass without a turn of the loop."""
+    def block_loop(self) -> None:
+        """Advance the clock without running the event loop."""
         world = self.world
         leases = self.rng.choice((0.5, 1.1, 2.0))
         until_ns = world.now + int(leases * self.lease_ms * MS)
@@ -67,7 +67,7 @@ class BlockedLoop(Play):
         self.writes += 1
 
     @types.coroutine
-    def with_blocks(self, call: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
+    def await_with_stalls(self, call: Coroutine[Any, Any, Any]) -> Generator[Any, None, Any]:
         """Await a call. Sometimes block the loop just when the call may be about to receive a grant."""
         step = partial(call.send, None)
         while True:
@@ -83,40 +83,40 @@ class BlockedLoop(Play):
             except BaseException as error:
                 step = partial(call.throw, error)
 
-            if self.writes != writes and not self.over and self.rng.random() < 0.25:
-                self.block()
+            if self.writes != writes and not self.is_stopping and self.rng.random() < 0.25:
+                self.block_loop()
 
     async def cycle(self, lock: Lock, wait: float, token: str | None) -> None:
-        """Leave gaps, in which the callers that never wait get their turns."""
+        """Sleep before each cycle, so that the non-blocking callers can get the lock."""
         await asyncio.sleep(self.rng.uniform(0, self.lease_ms / 500))
-        await self.with_blocks(super().cycle(lock, wait, token))
+        await self.await_with_stalls(super().cycle(lock, wait, token))
 
     async def keep_trying(self, client: int) -> None:
         """Acquire the lock again and again, without ever waiting for it."""
         lock = self.lock(client, blocking=False)
-        while not self.over:
+        while not self.is_stopping:
             self.calls += 2
             try:
-                if await self.with_blocks(lock.acquire()):
-                    self.got(lock.lease)
+                if await self.await_with_stalls(lock.acquire()):
+                    self.record_grant(lock.lease)
                     self.seen["grants without waiting"] += 1
                     await asyncio.sleep(self.rng.uniform(0, 0.005))
-                    self.let_go(lock)
+                    self.record_release(lock)
                     await lock.release()
             except LockError:
                 self.seen["failed without waiting"] += 1
             await asyncio.sleep(self.rng.uniform(0, 0.1))
 
-    async def trouble(self) -> None:
-        """The faults of the servers, and beside them the callers that never wait."""
-        self.trying = [asyncio.ensure_future(self.keep_trying(client)) for client in TRYING_CLIENTS]
-        await super().trouble()
+    async def inject_faults(self) -> None:
+        """Start the non-blocking callers, and inject the server faults."""
+        self.polling_tasks = [asyncio.ensure_future(self.keep_trying(client)) for client in POLLING_CLIENTS]
+        await super().inject_faults()
 
     async def finish(self, clients: int) -> None:
-        await asyncio.gather(*self.trying)
+        await asyncio.gather(*self.polling_tasks)
         await super().finish(clients)
 
 
-def play_blocked_loop(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play`."""
+def simulate_blocked_loop(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
     return BlockedLoop(seed, events, mutant).result(seed, mutant)

@@ -1,8 +1,8 @@
 """One run: processes that wait for one lock in the queue on the server, most with default leases.
 
-The sales, conditions and faults are those of `tests.simulation.transactions`. In addition, messages to
-waiters are late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock.
-In every other run the waiters make attempts ahead, as threads do.
+The sales, invariants and faults are those of `tests.simulation.transactions`. In addition, notifications are
+late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock. In every
+other run the waiters use pipelined acquires, as threads do.
 
 -   While the lease of a block is valid, the key has its token, and does not expire before the lease does.
 -   No block begins on a reservation.
@@ -28,22 +28,22 @@ from redbolt.asyncio import Lock
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-from .scene import LIMIT, Outcome
+from .scenario import NODE_TIMEOUT, Outcome
 from .sockets import Socket
 from .transactions import NAME, Ledger, Sale
 from .world import MS, Violation
 
-__all__ = ["play_hot_lock"]
+__all__ = ["simulate_hot_lock"]
 
 QUEUE = keys_of_queue(NAME)
-DOORS = wake_up_keys_of(NAME)
+WAKE_UP_KEYS = wake_up_keys_of(NAME)
 FOREIGN = b"foreign"
-FATES = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
-"""What happens to a message, and how often."""
+DELIVERY_WEIGHTS = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
+"""The possible outcomes of a notification, with their weights."""
 
 
 @types.coroutine
-def only_while(awake: asyncio.Event, work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
+def run_while_awake(awake: asyncio.Event, work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
     """Run a coroutine, and hold it up while the event is not set."""
     error = None
     while True:
@@ -65,8 +65,8 @@ def set_event() -> asyncio.Event:
     return event
 
 
-def with_doors(is_on: bool) -> AbstractContextManager[object]:
-    """Let tasks make attempts ahead, whatever their leases and timeouts."""
+def force_pipelined_acquire(is_on: bool) -> AbstractContextManager[object]:
+    """Let tasks use pipelined acquires, whatever their leases and timeouts."""
 
     def pipelined_acquire_for(
         spec: LockSpec, keys: tuple[bytes, ...], has_own_connection: bool
@@ -84,7 +84,7 @@ class HotLock(Ledger):
     """The state of one run. Each client reaches the server by a port of its own."""
 
     clients, tasks = (4, 6), (1, 1)
-    lost_replies = 0.005
+    lost_reply_rate = 0.005
 
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
@@ -92,28 +92,28 @@ class HotLock(Ledger):
         self.has_default_leases = seed % 4 != 3
         if seed % 3 == 2:
             self.tasks = 1, 2
-        self.forms = [self.in_block] * 4 + [self.in_update, self.in_plain_block]
+        self.sale_styles = [self.in_block] * 4 + [self.in_update, self.in_plain_block]
         self.server.native, self.server.on_publish = True, self.deliver
         self.awake: defaultdict[int, asyncio.Event] = defaultdict(set_event)
         self.leases: list[Lease] = []
         self.reserved: set[bytes] = set()
-        self.overslept: list[tuple[int, Callable[[], object]]] = []
+        self.deferred_messages: list[tuple[int, Callable[[], object]]] = []
         self.foreign_until_ns = 0
 
-    # ---- conditions ----
+    # ---- invariants ----
 
-    def look(self) -> None:
-        super().look()
+    def check_invariants(self) -> None:
+        super().check_invariants()
         server, now = self.server, self.world.now
         token = server.get(NAME)
         for lease in [lease for lease in self.leases if lease.held]:
             if token != lease.token:
                 raise Violation(f"{lease} is valid, and the key has {token!r}")
-            if (excess := lease.left() - (server.ends_ns(NAME) - now) / 1e9) > 0:
+            if (excess := lease.left() - (server.expiry_ns(NAME) - now) / 1e9) > 0:
                 raise Violation(f"{lease} is valid for {excess:.4f} s longer than its key")
         if now < self.foreign_until_ns and token != FOREIGN:
             raise Violation(f"a client without a queue holds the lock, and the key has {token!r}")
-        if any(self.client(b"PTTL", key) == -1 for key in QUEUE + DOORS):
+        if any(self.client(b"PTTL", key) == -1 for key in QUEUE + WAKE_UP_KEYS):
             raise Violation("a key of the queue does not expire")
 
     # ---- clients ----
@@ -122,18 +122,18 @@ class HotLock(Ledger):
         port = self.server.port + client
         self.world.servers[port] = self.server
         options = {} if self.has_default_leases else {"timeout": self.lease_ms / 1000, **options}
-        return Lock(Node("127.0.0.1", port), NAME, engine="pure", node_timeout=LIMIT, **options)
+        return Lock(Node("127.0.0.1", port), NAME, engine="pure", node_timeout=NODE_TIMEOUT, **options)
 
     async def sell(self, lock: Lock, sale: Sale) -> None:
-        await only_while(self.awake[int(sale.name.split(b".")[0])], super().sell(lock, sale))
+        await run_while_awake(self.awake[int(sale.name.split(b".")[0])], super().sell(lock, sale))
 
     async def hold(self, lease: Any) -> None:
         self.leases.append(lease)
         if lease.token in self.reserved:
             raise Violation(f"{lease} is only a reservation")
-        self.look()
+        self.check_invariants()
         try:
-            if self.overslept:  # hold the lock when their messages arrive
+            if self.deferred_messages:  # still hold the lock when the deferred messages arrive
                 await asyncio.sleep(0.003)
             await super().hold(lease)
         finally:
@@ -148,21 +148,26 @@ class HotLock(Ledger):
         self.seen[f"told {subject.decode()!r}"] += 1
         if subject == b"reserved":
             self.reserved.add(ticket)
-        while subject == b"again" and self.overslept:  # they join again, and then get their old messages
-            client, send_old = self.overslept.pop()
+        # Frozen waiters rejoin, then get their stale messages.
+        while subject == b"again" and self.deferred_messages:
+            client, send_old = self.deferred_messages.pop()
             self.awake[client].set()
             world.at(world.now + MS, send_old)
-        fate = "sent" if self.over else rng.choices(list(FATES), list(FATES.values()))[0]
-        self.seen[f"messages {fate}"] += 1
-        if fate == "sent":
+        delivery = (
+            "sent"
+            if self.is_stopping
+            else rng.choices(list(DELIVERY_WEIGHTS), list(DELIVERY_WEIGHTS.values()))[0]
+        )
+        self.seen[f"messages {delivery}"] += 1
+        if delivery == "sent":
             send()
-        elif fate == "late":
+        elif delivery == "late":
             world.at(world.now + int(rng.random() * rng.choice((90, 1000)) * MS), send)
-        elif fate == "overslept":
+        elif delivery == "overslept":
             self.freeze(peer.port - self.server.port, 2.0)
-            self.overslept.append((peer.port - self.server.port, send))
-        if not self.over and rng.random() < 0.1:
-            fault = rng.choice((self.evict, self.intrude, self.freeze_any))
+            self.deferred_messages.append((peer.port - self.server.port, send))
+        if not self.is_stopping and rng.random() < 0.1:
+            fault = rng.choice((self.evict, self.poll_as_other_client, self.freeze_any))
             world.at(world.now + int(rng.random() * 2 * MS), fault)
 
     def freeze(self, client: int, seconds: float) -> None:
@@ -177,13 +182,13 @@ class HotLock(Ledger):
     def evict(self) -> None:
         self.seen["evicted"] += self.client(b"DEL", *self.rng.sample(QUEUE, self.rng.randint(1, 2)))
 
-    def intrude(self, tries: int = 20) -> None:
+    def poll_as_other_client(self, tries: int = 20) -> None:
         """Poll for the lock as a client without a queue does, and let it expire."""
         if self.client(b"SET", NAME, FOREIGN, b"NX", b"PX", b"50"):
             self.seen["foreign holders"] += 1
             self.foreign_until_ns = self.world.now + 45 * MS
-        elif tries and not self.over:
-            self.world.at(self.world.now + 20 * MS, lambda: self.intrude(tries - 1))
+        elif tries and not self.is_stopping:
+            self.world.at(self.world.now + 20 * MS, lambda: self.poll_as_other_client(tries - 1))
 
     # ---- after the faults ----
 
@@ -193,7 +198,7 @@ class HotLock(Ledger):
         self.seen.update({f"doors {state}": count for state, count in self.server.pops.items()})
 
 
-def play_hot_lock(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`."""
-    with with_doors(seed % 2 == 1):
+def simulate_hot_lock(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
+    with force_pipelined_acquire(seed % 2 == 1):
         return HotLock(seed, events).result(seed, mutant)

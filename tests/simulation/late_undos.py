@@ -1,4 +1,4 @@
-"""The run of `tests.simulation.play` with undos that reach a node while their token is in use.
+"""The `mutual_exclusion` scenario with undos that reach a node while their token is in use.
 
 The connection on which a node grants the lock stalls. The client gives it up and opens another one, on which
 a renewal can restore the token. Then other nodes fail, so that a quorum needs this node. When the stalled
@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import asyncio
 
-from .play import Play
-from .scene import Outcome
+from .mutual_exclusion import MutualExclusion
+from .scenario import Outcome
 from .sockets import Socket
 from .world import MS, Server
 
-__all__ = ["play_late_undos"]
+__all__ = ["simulate_late_undos"]
 
 
-class LateUndos(Play):
+class LateUndos(MutualExclusion):
     """The state of one run."""
 
     node_counts = (3, 3, 4, 5)
@@ -28,23 +28,24 @@ class LateUndos(Play):
     renewed_share = 0.9
     renewed_holds = (1.0, 2.0)
 
-    async def trouble(self) -> None:
+    async def inject_faults(self) -> None:
         rng, servers = self.rng, list(self.world.servers.values())
-        while not self.over:
-            first, *others = rng.sample(servers, self.of - self.quorum + 1)
+        while not self.is_stopping:
+            first, *others = rng.sample(servers, self.node_count - self.quorum + 1)
             stalled = await self.stall_next_grant(first)
             granted_ns = self.world.now
             try:
-                await self.sleep_until(granted_ns, rng.uniform(0.25, 0.7))  # a renewal is due each third
+                # A renewal is due every third of a lease.
+                await self.sleep_until(granted_ns, rng.uniform(0.25, 0.7))
                 for server in others:
-                    server.crash(forgets=False)
+                    server.crash(loses_data=False)
                 await self.sleep_until(granted_ns, rng.uniform(0.6, 1.05))
             finally:
                 stalled.resume(resets=rng.random() < 0.5)
             self.seen["stalled"] += 1
             await self.sleep_until(granted_ns, rng.uniform(1.2, 1.8))
             for server in others:
-                self.heal(server)
+                self.restore_server(server)
 
     async def sleep_until(self, start_ns: int, leases: float) -> None:
         await asyncio.sleep((start_ns + leases * self.lease_ms * MS - self.world.now) / 1e9)
@@ -62,6 +63,6 @@ class LateUndos(Play):
         return await stalled
 
 
-def play_late_undos(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`."""
+def simulate_late_undos(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
     return LateUndos(seed, events, mutant).result(seed, mutant)

@@ -41,9 +41,9 @@ from redbolt._waiting import outage
 from .sockets import sockets
 from .world import Violation, World
 
-__all__ = ["TURN_NS", "Loop", "inside"]
+__all__ = ["ITERATION_NS", "Loop", "simulated_environment"]
 
-TURN_NS = 1000  # each loop iteration takes a microsecond, so time always advances
+ITERATION_NS = 1000  # each loop iteration takes a microsecond, so time always advances
 
 
 class _Selector(selectors._BaseSelectorImpl):
@@ -52,13 +52,13 @@ class _Selector(selectors._BaseSelectorImpl):
     def __init__(self, world: World) -> None:
         super().__init__()
         self._world = world
-        self.soon: Any = ()  # callbacks that the loop can run at once
+        self.ready_callbacks: Any = ()  # callbacks that the loop can run at once
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         world = self._world
-        world.now += TURN_NS
+        world.now += ITERATION_NS
         deadline = None if timeout is None else world.now + int(max(0.0, timeout) * 1e9)
-        while not (found := self._found()) and not self.soon:
+        while not (found := self._ready_keys()) and not self.ready_callbacks:
             when = world.next_ns()
             if when is None and deadline is None:
                 raise Violation("nothing will ever happen again, and somebody waits")
@@ -69,36 +69,36 @@ class _Selector(selectors._BaseSelectorImpl):
             world.step()
         return found
 
-    def _found(self) -> list[tuple[selectors.SelectorKey, int]]:
+    def _ready_keys(self) -> list[tuple[selectors.SelectorKey, int]]:
         world = self._world
         found: list[tuple[selectors.SelectorKey, int]] = []
         if not world.ready:
             return found
         for fd in sorted(world.ready):
             key = self.get_map().get(fd)
-            one = world.sockets.get(fd)
-            if key is None or one is None:
+            sock = world.sockets.get(fd)
+            if key is None or sock is None:
                 world.ready.discard(fd)
                 continue
-            events = one.events()
-            told = (selectors.EVENT_READ if events & 1 else 0) | (selectors.EVENT_WRITE if events & 4 else 0)
-            if told & key.events:
-                found.append((key, told & key.events))
+            events = sock.events()
+            mask = (selectors.EVENT_READ if events & 1 else 0) | (selectors.EVENT_WRITE if events & 4 else 0)
+            if mask & key.events:
+                found.append((key, mask & key.events))
             else:
                 world.ready.discard(fd)
         return found
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        self._look_at(fileobj)
+        self._mark_for_poll(fileobj)
         key: selectors.SelectorKey = super().register(fileobj, events, data)
         return key
 
     def modify(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        self._look_at(fileobj)
+        self._mark_for_poll(fileobj)
         key: selectors.SelectorKey = super().modify(fileobj, events, data)
         return key
 
-    def _look_at(self, fileobj: Any) -> None:
+    def _mark_for_poll(self, fileobj: Any) -> None:
         if isinstance(fileobj, int):
             self._world.ready.add(fileobj)
 
@@ -110,7 +110,7 @@ class Loop(asyncio.SelectorEventLoop):
         self._world = world
         selector = _Selector(world)
         super().__init__(selector)
-        selector.soon = self._ready  # type: ignore[attr-defined]
+        selector.ready_callbacks = self._ready  # type: ignore[attr-defined]
         self._clock_resolution = 1e-9
 
     def time(self) -> float:
@@ -128,62 +128,62 @@ class _Watchdog:
         self._due: int | None = None
         self._numbers = itertools.count()
         self._number = 0
-        self.works = False  # whether the code that runs now belongs to the watchdog's thread
+        self.is_running = False  # whether the code that runs now belongs to the watchdog's thread
 
     def thread(self) -> int:
         """The number of the simulated thread that runs now: the watchdog's, or the loop's."""
-        return 2 if self.works else 1
+        return 2 if self.is_running else 1
 
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The running loop; None in the watchdog's thread."""
-        return None if self.works else asyncio._get_running_loop()
+        return None if self.is_running else asyncio._get_running_loop()
 
     def wake(self) -> None:
-        self._call(self._world.now + self._world.rng.choice((1000, 50_000)))
+        self._schedule(self._world.now + self._world.rng.choice((1000, 50_000)))
 
-    def _call(self, when: int) -> None:
+    def _schedule(self, when: int) -> None:
         if self._due is not None and self._due <= when:
             return
         self._due = when
         self._number = number = next(self._numbers)
-        self._world.at(when, lambda: self._look(number))
+        self._world.at(when, lambda: self._run_if_current(number))
 
-    def _look(self, number: int) -> None:
+    def _run_if_current(self, number: int) -> None:
         if number != self._number or self._due is None:
             return
         self._due = None
-        self.works = True
+        self.is_running = True
         try:
-            self._look_around()
+            self._run_iteration()
         finally:
-            self.works = False
+            self.is_running = False
 
-    def _look_around(self) -> None:
-        world, one = self._world, watchdog.WATCHDOG
-        one._ready = {fd for fd, events in world.watched.items() if self._events(fd) & events}
-        one._run_once()
+    def _run_iteration(self) -> None:
+        world, real_watchdog = self._world, watchdog.WATCHDOG
+        real_watchdog._ready = {fd for fd, events in world.watched.items() if self._events(fd) & events}
+        real_watchdog._run_once()
         world.watched = {}
-        for job in list(one._jobs):
+        for job in list(real_watchdog._jobs):
             world.watched.update(job.descriptors)
-        one.wake_ns = one._next_due()
-        if one.wake_ns < _clock.NEVER:
-            self._call(max(one.wake_ns, world.now + 1000))
+        real_watchdog.wake_ns = real_watchdog._next_due()
+        if real_watchdog.wake_ns < _clock.NEVER:
+            self._schedule(max(real_watchdog.wake_ns, world.now + 1000))
         if any(self._events(fd) & events for fd, events in world.watched.items()):
-            self._call(world.now + 1000)
+            self._schedule(world.now + 1000)
 
     def _events(self, fd: int) -> int:
-        one = self._world.sockets.get(fd)
-        return 0 if one is None else one.events()
+        sock = self._world.sockets.get(fd)
+        return 0 if sock is None else sock.events()
 
 
-class _Ordered(dict[Any, None]):
+class _OrderedSet(dict[Any, None]):
     """A set whose order does not depend on memory addresses."""
 
-    def add(self, one: Any) -> None:
-        self[one] = None
+    def add(self, item: Any) -> None:
+        self[item] = None
 
-    def discard(self, one: Any) -> None:
-        self.pop(one, None)
+    def discard(self, item: Any) -> None:
+        self.pop(item, None)
 
     remove = discard
 
@@ -191,7 +191,7 @@ class _Ordered(dict[Any, None]):
         return list(self)
 
 
-class _Complaints(logging.Handler):
+class _ErrorRecorder(logging.Handler):
     def __init__(self) -> None:
         super().__init__(logging.ERROR)
         self.first: logging.LogRecord | None = None
@@ -200,20 +200,20 @@ class _Complaints(logging.Handler):
         self.first = self.first or record
 
 
-def _own_pace(server: object) -> memoryview:
-    """Each client represents a separate process."""
+def _unshared_connect_backoff(server: object) -> memoryview:
+    """Return a separate reconnect backoff for each client, since each represents a process."""
     return memoryview(bytearray(8)).cast("q")
 
 
-def _forget_undos(ended: pool.Pool) -> None:
-    """Else an engine that owes an undo starts the real watchdog, or connects to a server of the next run."""
+def _discard_undos(ended: pool.Pool) -> None:
+    """Discard pending undos, which would start the real watchdog or connect to a server of the next run."""
     ended.conn_sets.clear()
     for node in ended.nodes:
         node.pending_undos.clear()
 
 
 @contextlib.contextmanager
-def inside(world: World, seed: int) -> Iterator[Loop]:
+def simulated_environment(world: World, seed: int) -> Iterator[Loop]:
     """Run the library in this world during the block."""
     tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # a prefix is unique, too
     begin = pool.Pool._reset
@@ -221,17 +221,17 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
     def new_token(label: bytes) -> bytes:
         return next(tokens)
 
-    def ordered(self: pool.Pool) -> None:
+    def begin_with_ordered_sets(self: pool.Pool) -> None:
         begin(self)
-        self.conn_sets = _Ordered()  # type: ignore[assignment]
-        self.connections = _Ordered()  # type: ignore[assignment]
-        stack.callback(_forget_undos, self)
+        self.conn_sets = _OrderedSet()  # type: ignore[assignment]
+        self.connections = _OrderedSet()  # type: ignore[assignment]
+        stack.callback(_discard_undos, self)
 
     old, watchdog.WATCHDOG._jobs = watchdog.WATCHDOG._jobs, {}
-    mine, complaints = _Watchdog(world), _Complaints()
+    simulated_watchdog, errors = _Watchdog(world), _ErrorRecorder()
     log = logging.getLogger("redbolt")
-    log.addHandler(complaints)
-    # What is left of a run that has failed must not start the real watchdog, which would run beside this one.
+    log.addHandler(errors)
+    # Garbage from a failed run must not start the real watchdog, which would run beside the simulated one.
     with (
         mock.patch.object(watchdog.WATCHDOG, "wake"),
         mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()),
@@ -243,19 +243,19 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
     random.seed(seed)
     loop = Loop(world)
     with contextlib.ExitStack() as stack:
-        stack.callback(log.removeHandler, complaints)
+        stack.callback(log.removeHandler, errors)
         stack.callback(random.setstate, state)
         stack.callback(gc.enable)
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
         stack.enter_context(mock.patch.object(contended_fast_path, "time", loop.time))
-        stack.enter_context(mock.patch.object(_process, "next_connect_ns", _own_pace))
-        stack.enter_context(mock.patch.object(pool.Pool, "_reset", ordered))
-        stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", mine.wake))
+        stack.enter_context(mock.patch.object(_process, "next_connect_ns", _unshared_connect_backoff))
+        stack.enter_context(mock.patch.object(pool.Pool, "_reset", begin_with_ordered_sets))
+        stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", simulated_watchdog.wake))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake_ns", _clock.NEVER))
-        stack.enter_context(mock.patch.object(loop_connections, "get_ident", mine.thread))
+        stack.enter_context(mock.patch.object(loop_connections, "get_ident", simulated_watchdog.thread))
         for module in (event_loop, loop_state):
-            stack.enter_context(mock.patch.object(module, "running_loop", mine.loop))
+            stack.enter_context(mock.patch.object(module, "running_loop", simulated_watchdog.loop))
         stack.enter_context(mock.patch.object(retry, "_random", random.Random(seed)))
         for module in [module for name, module in sys.modules.items() if name.startswith("redbolt._")]:
             if "fresh_token" in vars(module):
@@ -277,12 +277,12 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             for module in users:
                 if hasattr(module, name):
                     stack.enter_context(mock.patch.object(module, name, stand_in))
-        lifecycle._free_receipt_suffixes.clear()  # made of tokens
+        lifecycle._free_receipt_suffixes.clear()  # receipt names are derived from tokens
         stack.callback(lifecycle._free_receipt_suffixes.clear)
-        outage._outages.clear()  # their times are those of another clock
+        outage._outages.clear()  # their timestamps come from another clock
         stack.callback(outage._outages.clear)
         late_deletes._recent_deletes.clear()  # every run uses the same tokens and times
-        world.wake_watchdog = mine.wake
+        world.wake_watchdog = simulated_watchdog.wake
         try:
             yield loop
         finally:
@@ -290,7 +290,7 @@ def inside(world: World, seed: int) -> Iterator[Loop]:
             redbolt.close()
             registry._engines.clear()
             watchdog.WATCHDOG._jobs = old
-    if complaints.first is not None:
-        raise Violation(f"the library complains: {complaints.first.getMessage()}") from (
-            complaints.first.exc_info[1] if complaints.first.exc_info else None
+    if errors.first is not None:
+        raise Violation(f"the library complains: {errors.first.getMessage()}") from (
+            errors.first.exc_info[1] if errors.first.exc_info else None
         )

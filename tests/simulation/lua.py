@@ -7,7 +7,7 @@ from functools import cache
 from hashlib import sha1
 from typing import Any
 
-from .data import Failure, Reply
+from .commands import ErrorReply, Reply
 
 __all__ = ["digest", "evaluate"]
 
@@ -60,16 +60,19 @@ def evaluate(
     """
     lua, run = _interpreter()
 
-    def call(*words: Any) -> Any:
+    def call(*arguments: Any) -> Any:
         return _to_lua(
-            lua, execute(*[word if isinstance(word, bytes) else b"%.17g" % word for word in words])
+            lua,
+            execute(
+                *[argument if isinstance(argument, bytes) else b"%.17g" % argument for argument in arguments]
+            ),
         )
 
     return _from_lua(run(_compiled(body), lua.table(*keys), lua.table(*arguments), call, is_recent))
 
 
 def _to_lua(lua: Any, reply: Reply) -> Any:
-    if isinstance(reply, (str, Failure)):
+    if isinstance(reply, (str, ErrorReply)):
         return lua.table_from({b"ok" if isinstance(reply, str) else b"err": str(reply).encode()})
     if isinstance(reply, list):
         return lua.table(*[_to_lua(lua, part) for part in reply])
@@ -82,5 +85,5 @@ def _from_lua(value: Any) -> Reply:
     if isinstance(value, (bytes, int, float)):
         return value if isinstance(value, bytes) else int(value)
     if value[b"err"]:
-        return Failure(value[b"err"].decode())
+        return ErrorReply(value[b"err"].decode())
     return value[b"ok"].decode() if value[b"ok"] else [_from_lua(part) for part in value.values()]

@@ -18,18 +18,18 @@ import redbolt.asyncio
 from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from redbolt.node import Node
 
-from .scene import LIMIT, Outcome, Simulation
+from .scenario import NODE_TIMEOUT, Outcome, Simulation
 from .world import MS, Server, Violation
 
-__all__ = ["play_overtaking"]
+__all__ = ["simulate_overtaking"]
 
 NAME = "lock"
-PORTS = 10  # for each process, which has its own address for each node
+PORTS_PER_PROCESS = 10  # each process has its own address for each node
 GRANTS = 150
-# The figures of docs/guarantees.md.
+# The bounds that docs/guarantees.md states.
 CALLERS_PER_TURN = 17
 UNQUEUED_CALLERS = 32
-TIME_LIMIT_NS = 16 * MS
+TURN_LIMIT_NS = 16 * MS
 JOIN_NS = 5 * MS  # a few round trips, after which a caller's process is in the queue
 
 
@@ -77,13 +77,13 @@ class Overtaking(Simulation):
 
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
-        self.worst = False  # without latency, a release would overtake every join
+        self.is_worst_case = False  # without latency, a release would overtake every join
         self.kind = self.rng.choice((Lock, Lock, ReentrantLock, RedLock))
         self.servers = [
             Server(self.world, port, 1.0, True) for port in range(3 if self.kind is RedLock else 1)
         ]
         for server in self.servers:
-            self.calm(server)
+            self.set_normal_latency(server)
         self.loads = [draw_load(self.rng) for _ in range(self.rng.randint(2, 6))]
         self.waiting: list[Call] = []
         self.served: list[Call] = []
@@ -93,14 +93,16 @@ class Overtaking(Simulation):
     # ---- clients ----
 
     async def call(self, process: int) -> None:
-        nodes = [Node("127.0.0.1", PORTS * (process + 1) + server.port) for server in self.servers]
+        nodes = [
+            Node("127.0.0.1", PORTS_PER_PROCESS * (process + 1) + server.port) for server in self.servers
+        ]
         self.world.servers.update(zip([node.port for node in nodes], self.servers, strict=True))
         call = Call(process, self.world.now, self.present[process])
         self.present[process] += 1
         self.waiting.append(call)
 
         async with self.kind(
-            nodes if self.kind is RedLock else nodes[0], NAME, engine="pure", node_timeout=LIMIT
+            nodes if self.kind is RedLock else nodes[0], NAME, engine="pure", node_timeout=NODE_TIMEOUT
         ):
             self.note_grant(call)
             await asyncio.sleep(self.loads[process].hold_ns / 1e9)
@@ -111,19 +113,19 @@ class Overtaking(Simulation):
         load = self.loads[process]
         round_time = sum(each.callers * each.hold_ns for each in self.loads) / 1e9
 
-        async def call_repeatedly(mean_pause: float) -> None:
-            while not self.over:
-                await asyncio.sleep(self.rng.uniform(0, 2 * mean_pause))
+        async def call_repeatedly(mean_delay: float) -> None:
+            while not self.is_stopping:
+                await asyncio.sleep(self.rng.uniform(0, 2 * mean_delay))
                 await self.call(process)
 
         if load.arrivals != "bursty":
-            mean_pause = round_time / 2 if load.arrivals == "steady" else 0
-            await asyncio.gather(*(call_repeatedly(mean_pause) for _ in range(load.callers)))
-        while not self.over:
+            mean_delay = round_time / 2 if load.arrivals == "steady" else 0
+            await asyncio.gather(*(call_repeatedly(mean_delay) for _ in range(load.callers)))
+        while not self.is_stopping:
             await asyncio.sleep(self.rng.uniform(0, round_time))
             await asyncio.gather(*(self.call(process) for _ in range(load.callers)))
 
-    # ---- conditions ----
+    # ---- invariants ----
 
     def note_grant(self, call: Call) -> None:
         self.waiting.remove(call)
@@ -139,7 +141,7 @@ class Overtaking(Simulation):
         self.served.append(call)
         self.digest.update(b"%d %d\n" % (self.world.now, call.process))
         self.seen["grants"] += 1
-        self.over = self.seen["grants"] >= GRANTS
+        self.is_stopping = self.seen["grants"] >= GRANTS
 
     def check(self, call: Call) -> None:
         """Check how many later arrivals of each process got the lock before this call."""
@@ -153,12 +155,12 @@ class Overtaking(Simulation):
         rounds = 1 + call.ahead // CALLERS_PER_TURN
         for (process, was_queued), count in later.items():
             load = self.loads[process]
-            per_turn = min(CALLERS_PER_TURN, load.callers + ceil(TIME_LIMIT_NS / load.hold_ns))
-            most = 0 if process == call.process else rounds * per_turn if was_queued else UNQUEUED_CALLERS
-            if count > most:
+            per_turn = min(CALLERS_PER_TURN, load.callers + ceil(TURN_LIMIT_NS / load.hold_ns))
+            allowed = 0 if process == call.process else rounds * per_turn if was_queued else UNQUEUED_CALLERS
+            if count > allowed:
                 raise Violation(
                     f"{count} later arrivals of {load} overtook a {self.kind.__name__} caller with"
-                    f" {call.ahead} ahead in its process, but at most {most} may"
+                    f" {call.ahead} ahead in its process, but at most {allowed} may"
                 )
 
     async def run(self) -> None:
@@ -166,6 +168,6 @@ class Overtaking(Simulation):
         await redbolt.asyncio.close()
 
 
-def play_overtaking(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`."""
+def simulate_overtaking(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
     return Overtaking(seed, events).result(seed, mutant)

@@ -1,4 +1,4 @@
-"""One run: processes use one type of lock with its default options, faults come, and then they end.
+"""Scenario: processes use one lock type with its default options, while faults begin and end.
 
 A default lease is far longer than a fault, so only a release frees the lock in time. The run has several
 rounds. Each begins with working connections, and ends with the same checks of liveness:
@@ -7,7 +7,8 @@ rounds. Each begins with working connections, and ends with the same checks of l
     that is later. That holds also if the call has failed or was cancelled.
 -   3 s after the last call and the last fault, another process gets the lock at its first attempt.
 
-At each event, a quorum of the servers has the token of each valid lease, so no late release takes a new one.
+At each event, a quorum of the servers has the token of each valid lease, so a late release never deletes a
+newer lease.
 
 TigerBeetle's simulator checks liveness in the same way, once it has stopped injecting faults.
 """
@@ -34,21 +35,21 @@ from redbolt.asyncio import (
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-from .play import NAME, unconfirmed_releases
-from .scene import FAULTS, Outcome, Simulation
+from .mutual_exclusion import NAME, unconfirmed_releases
+from .scenario import FAULTS, Outcome, Simulation
 from .sockets import Socket
 from .world import MS, Server, Violation
 
-__all__ = ["KINDS", "play_recovery"]
+__all__ = ["KINDS", "simulate_recovery"]
 
 FREE_WITHIN_NS = 3000 * MS
-MOST_CLIENTS = 3
-PORTS = 10  # for each process, which has its own address for each server
+MAX_CLIENTS = 3
+PORTS_PER_PROCESS = 10  # each process has its own address for each server
 OTHER, DATA, PERMITS = b"other", b"data", b"{name}:timeout"
-LONGEST_WAIT = 8.0  # seconds
+BLOCKING_TIMEOUT = 8.0  # seconds
 EVENTS_PER_ROUND = 300  # roughly, unless a waiter polls
-MOST_EVENTS_FACTOR = 100  # of the planned events; beyond that, something runs in a loop
-LASTING = "pause", "crash", "cut", "slow", "full"
+MAX_EVENTS_FACTOR = 100  # times the planned events; more than that indicates a livelock
+LASTING_FAULTS = "pause", "crash", "cut", "slow", "full"
 
 
 def _read_lock(node: Node, name: bytes, **options: Any) -> Any:
@@ -70,13 +71,13 @@ class Kind(NamedTuple):
         make: takes the server or servers, the name, and options.
         use: the method of `Recovery` that acquires, holds and releases it.
         node_counts: on how many servers it may be.
-        rival: makes a lock that it keeps out, if it does not keep out its own kind.
+        contender: makes a lock that it keeps out, if it does not keep out its own kind.
     """
 
     make: Callable[..., Any]
     use: str = "in_block"
     node_counts: tuple[int, ...] = (1,)
-    rival: Callable[..., Any] | None = None
+    contender: Callable[..., Any] | None = None
 
 
 KINDS = {
@@ -92,7 +93,7 @@ KINDS = {
     "ReentrantRedLock": Kind(ReentrantRedLock, "in_two_blocks", (3,)),
     "FencedLock": Kind(FencedLock),
     "FairLock": Kind(FairLock),
-    "read lock": Kind(_read_lock, rival=_write_lock),
+    "read lock": Kind(_read_lock, contender=_write_lock),
     "write lock": Kind(_write_lock),
     "Semaphore": Kind(partial(Semaphore, permits=1)),
     "MultiLock": Kind(_two_locks),
@@ -115,9 +116,9 @@ class Recovery(Simulation):
         held: the tokens of each task, from its grant until the end of its release.
         released: for each token that may still be on a server, when its release has ended.
         faults: how many are under way.
-        healed_ns: when the last one has ended.
-        moments: the faults of this round that have not begun, by what they wait for.
-        story: what has happened in this round, for the message of a violation.
+        faults_ended_ns: when the last one has ended.
+        planned_faults: the faults of this round that have not begun, by what they wait for.
+        history: what has happened in this round, for the message of a violation.
     """
 
     def __init__(self, seed: int, events: int, kind: str) -> None:
@@ -128,28 +129,28 @@ class Recovery(Simulation):
         count = rng.choice(self.kind.node_counts)
         self.servers = [Server(self.world, number, 1.0, native) for number in range(count)]
         for server in self.servers:
-            self.calm(server)
+            self.set_normal_latency(server)
             server.on_command = self.on_command
         self.leases: list[Lease] = []
         self.held: dict[str, list[bytes]] = {}
         self.released: dict[bytes, int] = {}
-        self.faults = self.healed_ns = 0
-        self.moments: dict[str, list[Callable[[], object]]] = {}
-        self.story: list[str] = []
-        self.world.on_event = self.look
+        self.faults = self.faults_ended_ns = 0
+        self.planned_faults: dict[str, list[Callable[[], object]]] = {}
+        self.history: list[str] = []
+        self.world.on_event = self.check_invariants
 
-    # ---- conditions ----
+    # ---- invariants ----
 
-    def look(self) -> None:
+    def check_invariants(self) -> None:
         """Check that each valid lease has a quorum, and that no released token is overdue."""
-        if self.world.count > self.events * MOST_EVENTS_FACTOR:
+        if self.world.count > self.events * MAX_EVENTS_FACTOR:
             raise self.violation("the library does not come to rest")
         for lease in self.leases:
             if lease.held and (count := self.count(lease.value)) <= len(self.servers) // 2:
                 raise self.violation(f"{lease} is valid, and only {count} servers have its token")
 
         for token, ended_ns in list(self.released.items()):
-            if self.faults or self.world.now < max(ended_ns, self.healed_ns) + FREE_WITHIN_NS:
+            if self.faults or self.world.now < max(ended_ns, self.faults_ended_ns) + FREE_WITHIN_NS:
                 continue
             if count := self.count(token):
                 raise self.violation(f"{count} of {len(self.servers)} servers still have a released token")
@@ -164,23 +165,23 @@ class Recovery(Simulation):
         self.world.at(when_ns, lambda: None)
 
     def note(self, what: str) -> None:
-        self.story.append(f"{self.world.now / 1e9:.3f} {what}")
+        self.history.append(f"{self.world.now / 1e9:.3f} {what}")
 
     def violation(self, what: str) -> Violation:
         self.note(what)
-        return Violation(f"{self.title}: " + "; ".join(self.story))
+        return Violation(f"{self.title}: " + "; ".join(self.history))
 
     # ---- clients ----
 
     def lock(self, make: Callable[..., Any], client: int, **options: Any) -> Any:
-        nodes = [Node("127.0.0.1", PORTS * (client + 1) + server.port) for server in self.servers]
+        nodes = [Node("127.0.0.1", PORTS_PER_PROCESS * (client + 1) + server.port) for server in self.servers]
         self.world.servers.update(zip([node.port for node in nodes], self.servers, strict=True))
         return make(nodes if len(nodes) > 1 else nodes[0], NAME, engine="pure", **options)
 
     async def work(self, client: int, task: int) -> None:
         """Use the lock once or twice; cancel some uses at random."""
         rng = self.rng
-        lock = self.lock(self.kind.make, client, blocking_timeout=LONGEST_WAIT)
+        lock = self.lock(self.kind.make, client, blocking_timeout=BLOCKING_TIMEOUT)
         for _ in range(rng.choice((1, 1, 2))):
             await asyncio.sleep(rng.choice((0.0, rng.random(), 3 * rng.random())))
             use = asyncio.ensure_future(self.use(lock, f"{client}.{task}"))
@@ -219,7 +220,7 @@ class Recovery(Simulation):
 
     async def with_own_token(self, lock: Lock, caller: str) -> None:
         token = caller.encode()
-        self.released.pop(token, None)  # from now on, it may be that of the new attempt
+        self.released.pop(token, None)  # from now on, the token may belong to the new attempt
         if await lock.acquire(token=token, blocking_timeout=2):
             try:
                 await self.hold(caller, lock.lease)
@@ -235,7 +236,7 @@ class Recovery(Simulation):
         def change(tx: Any) -> None:
             self.enter(caller, [self.servers[0].get(NAME)])  # a function of a batch sees no lease
             tx[DATA] = caller
-            self.reach("release")
+            self.trigger_faults("release")
 
         await lock.update(change, [DATA])
 
@@ -252,10 +253,10 @@ class Recovery(Simulation):
         """Most blocks are short. A few last until the lease is renewed."""
         self.leases += leases
         self.enter(caller, [lease.value for lease in leases])
-        self.reach("grant")
+        self.trigger_faults("grant")
         await asyncio.sleep(self.rng.choices((0.002, 0.5, 3.0, 12.0), (4, 3, 2, 1))[0] * self.rng.random())
         self.note(f"{caller} releases")
-        self.reach("release")
+        self.trigger_faults("release")
 
     # ---- faults ----
 
@@ -267,23 +268,26 @@ class Recovery(Simulation):
         begin = partial(self.begin_fault, what, servers)
         moment = rng.choice(("start", "later", "command", "grant", "release"))
         if moment == "later":
-            self.world.at(self.world.now + int(rng.random() * 4000 * MS), partial(self.reach, moment))
-        self.moments.setdefault(moment, []).append(begin)
+            self.world.at(
+                self.world.now + int(rng.random() * 4000 * MS), partial(self.trigger_faults, moment)
+            )
+        self.planned_faults.setdefault(moment, []).append(begin)
 
-    def reach(self, moment: str) -> None:
-        for begin in self.moments.pop(moment, ()):
+    def trigger_faults(self, moment: str) -> None:
+        for begin in self.planned_faults.pop(moment, ()):
             begin()
 
-    def on_command(self, peer: Socket, words: list[bytes]) -> None:
-        if "command" in self.moments and self.rng.random() < 0.2:  # it is executed before the fault
-            self.world.at(self.world.now, partial(self.reach, "command"))
+    def on_command(self, peer: Socket, arguments: list[bytes]) -> None:
+        # The command executes before the fault.
+        if "command" in self.planned_faults and self.rng.random() < 0.2:
+            self.world.at(self.world.now, partial(self.trigger_faults, "command"))
 
     def begin_fault(self, what: str, servers: list[Server]) -> None:
         self.note(f"{what} of {[server.port for server in servers]}")
         self.faults += 1
         for server in servers:
-            self.cause(what, server)
-        seconds = self.rng.choice((0.5, 3.0, 8.0)) * self.rng.random() if what in LASTING else 0
+            self.inject_fault(what, server)
+        seconds = self.rng.choice((0.5, 3.0, 8.0)) * self.rng.random() if what in LASTING_FAULTS else 0
         self.world.at(self.world.now + int(seconds * 1e9), partial(self.end_fault, what))
 
     def end_fault(self, what: str) -> None:
@@ -291,35 +295,35 @@ class Recovery(Simulation):
         self.faults -= 1
         if self.faults:
             return
-        if what in LASTING:
+        if what in LASTING_FAULTS:
             self.note("healed")
         for server in self.servers:
-            self.heal(server)
-        self.healed_ns = self.world.now
-        self.check_at(self.healed_ns + FREE_WITHIN_NS)
+            self.restore_server(server)
+        self.faults_ended_ns = self.world.now
+        self.check_at(self.faults_ended_ns + FREE_WITHIN_NS)
 
     # ---- the run ----
 
     async def run(self) -> None:
         for _ in range(self.events // EVENTS_PER_ROUND):
-            await self.play_round()
+            await self.run_round()
         await self.close()
 
-    async def play_round(self) -> None:
+    async def run_round(self) -> None:
         rng = self.rng
-        clients = range(rng.choice((1, rng.randint(1, MOST_CLIENTS))))
+        clients = range(rng.choice((1, rng.randint(1, MAX_CLIENTS))))
         for client in clients:
             await self.connect(client)
         await asyncio.sleep(rng.choice((0.01, 3.0)))
 
-        self.story.clear()
+        self.history.clear()
         self.leases.clear()
         for _ in range(rng.choice((1, 1, 2, 3))):
             self.plan_fault()
-        self.reach("start")
+        self.trigger_faults("start")
         tasks = [self.work(client, task) for client in clients for task in range(rng.choice((1, 1, 2)))]
         await asyncio.gather(*tasks)
-        self.moments.clear()
+        self.planned_faults.clear()
         while self.faults:
             await asyncio.sleep(0.1)
 
@@ -330,21 +334,21 @@ class Recovery(Simulation):
     async def connect(self, client: int) -> None:
         """Use the lock once. A caller that waits gets past the connections that were lost earlier."""
         try:
-            async with self.lock(self.kind.make, client, blocking_timeout=LONGEST_WAIT):
+            async with self.lock(self.kind.make, client, blocking_timeout=BLOCKING_TIMEOUT):
                 await asyncio.sleep(0.01)
         except LockError as error:
             raise self.violation(f"nothing fails any more, and process {client} is told: {error}") from error
 
     async def check_free(self) -> None:
         """A new process, which has no lost connections, gets the lock at its first attempt."""
-        lock = self.lock(self.kind.rival or self.kind.make, MOST_CLIENTS + self.seen["recoveries"])
+        lock = self.lock(self.kind.contender or self.kind.make, MAX_CLIENTS + self.seen["recoveries"])
         if not await lock.acquire(blocking=False):
             raise self.violation("all calls and faults have ended, and the lock is taken")
         await lock.release()
 
 
-def play_recovery(seed: int, events: int = 2000, mutant: str | None = None, kind: str = "") -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`. By default the seed chooses one of the `KINDS`."""
-    scene = Recovery(seed, events, kind or list(KINDS)[seed // 2 % len(KINDS)])
-    with unconfirmed_releases(scene):
-        return scene.result(seed, mutant)
+def simulate_recovery(seed: int, events: int = 2000, mutant: str | None = None, kind: str = "") -> Outcome:
+    """Run one seed; see `simulate_exclusion`. By default the seed chooses one of the `KINDS`."""
+    scenario = Recovery(seed, events, kind or list(KINDS)[seed // 2 % len(KINDS)])
+    with unconfirmed_releases(scenario):
+        return scenario.result(seed, mutant)

@@ -1,4 +1,4 @@
-"""One run: a busy holder on several servers meets faults in sequence, and then a forced unlock.
+"""Scenario: a holder on several servers keeps extending its lease through faults, until a forced unlock.
 
 One server stalls or loses its connections in silence. Then another one restarts without its data.
 
@@ -18,14 +18,14 @@ from redbolt import LockError, LockNotOwned, Node, NodesUnavailable
 from redbolt._operations import force_unlock
 from redbolt.asyncio import RedLock, ReentrantRedLock
 
-from .play import NAME
-from .scene import Outcome, Simulation
+from .mutual_exclusion import NAME
+from .scenario import Outcome, Simulation
 from .sockets import Socket
 from .world import MS, Server, Violation
 
-__all__ = ["play_restores"]
+__all__ = ["simulate_restores"]
 
-HOLDER, RIVAL, OPERATOR = 100, 200, 300  # each process has its own port for each server
+HOLDER, CONTENDER, OPERATOR = 100, 200, 300  # each process has its own port for each server
 LEASE = 120  # seconds
 
 
@@ -40,16 +40,16 @@ class Restores(Simulation):
             Server(self.world, port, 1.0, rng.random() < 0.7) for port in range(rng.choice((3, 3, 5)))
         ]
         for server in self.servers:
-            self.calm(server)
+            self.set_normal_latency(server)
             server.on_delete = self.on_delete
-            for process in HOLDER, RIVAL, OPERATOR:
+            for process in HOLDER, CONTENDER, OPERATOR:
                 self.world.servers[process + server.port] = server
-                self.world.distances_ns[process + server.port] = rng.choice((0, 2, 40)) * MS
-        self.pause = rng.choice((0.2, 0.7))  # between extensions
+                self.world.added_latency_ns[process + server.port] = rng.choice((0, 2, 40)) * MS
+        self.interval = rng.choice((0.2, 0.7))  # between extensions
         self.is_being_evicted = self.is_evicted = False
 
     def on_delete(self, peer: Socket, value: Any) -> None:
-        if HOLDER <= peer.port < RIVAL and not self.is_being_evicted:
+        if HOLDER <= peer.port < CONTENDER and not self.is_being_evicted:
             raise Violation(f"{self.style}: the holder deletes a confirmed copy of its token")
 
     def nodes(self, process: int) -> list[Node]:
@@ -96,7 +96,7 @@ class Restores(Simulation):
                 self.seen["not extended"] += 1
             except LockNotOwned:
                 break
-            await asyncio.sleep(self.pause)
+            await asyncio.sleep(self.interval)
         if not self.is_being_evicted:
             raise Violation(f"{self.style}: the holder has lost the lock to faults of a minority")
 
@@ -104,21 +104,21 @@ class Restores(Simulation):
 
     async def stall_then_restart(self) -> None:
         stalled, restarted = self.rng.sample(self.servers, 2)
-        self.cause(self.rng.choice(("pause", "cut", "silent loss")), stalled)
+        self.inject_fault(self.rng.choice(("pause", "cut", "silent loss")), stalled)
         await asyncio.sleep(self.rng.uniform(0.2, 4))
-        self.heal(stalled)
+        self.restore_server(stalled)
         await asyncio.sleep(self.rng.uniform(0, 3))
 
-        self.cause("forget", restarted)
-        self.heal(restarted)
+        self.inject_fault("forget", restarted)
+        self.restore_server(restarted)
         try:
-            if await self.lock(RIVAL).acquire(blocking=False):
+            if await self.lock(CONTENDER).acquire(blocking=False):
                 raise Violation(f"{self.style}: two hold the lock")
         except NodesUnavailable:
             self.seen["unavailable"] += 1
 
     async def await_all_copies(self) -> None:
-        await asyncio.sleep(1)  # for the undo of the rival's attempt
+        await asyncio.sleep(1)  # for the undo of the contender's attempt
         for _ in range(50):
             if all(server.get(NAME) for server in self.servers):
                 return await asyncio.sleep(0.1)  # the reply to the last restore is on its way
@@ -140,13 +140,13 @@ class Restores(Simulation):
             lambda lock, engine, _: force_unlock.confirm_force_unlock(engine, lock._lock_spec, token)
         )
 
-    async def operate(self) -> None:
+    async def run_operator(self) -> None:
         await self.await_all_copies()
         for _ in range(self.rng.randint(0, 2)):
             await self.stall_then_restart()
             await self.await_all_copies()
 
-        self.pause = 0.01
+        self.interval = 0.01
         await asyncio.sleep(self.rng.uniform(0.7, 1))
         self.is_being_evicted = True
         try:
@@ -159,10 +159,10 @@ class Restores(Simulation):
         self.seen["forced unlocks"] += 1
 
     async def run(self) -> None:
-        await asyncio.gather(self.hold(), self.operate())
+        await asyncio.gather(self.hold(), self.run_operator())
         await self.close()
 
 
-def play_restores(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`."""
+def simulate_restores(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
     return Restores(seed, events).result(seed, mutant)

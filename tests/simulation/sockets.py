@@ -62,40 +62,40 @@ class Socket:
     def connect_ex(self, address: tuple[str, int]) -> int:
         self.port = address[1]
         server = self._server = self.world.servers[self.port]
-        self.world.at(self.world.now + server.up_ns(), lambda: server.through(self._knock))
+        self.world.at(self.world.now + server.up_ns(), lambda: server.transmit(self._reach_server))
         return errno.EINPROGRESS
 
-    def _knock(self) -> None:
+    def _reach_server(self) -> None:
         server = self._server
         assert server is not None
-        is_turned_away = server.is_full
-        if server.up and not self.closed_ns and not is_turned_away:
+        is_rejected = server.is_full
+        if server.up and not self.closed_ns and not is_rejected:
             server.connections[self] = None
-        known = server.up
+        was_up = server.up
 
-        def told() -> None:
-            if known:
+        def finish_connect() -> None:
+            if was_up:
                 self._open = True
-                if is_turned_away:
+                if is_rejected:
                     self.send_down(b"-ERR max number of clients reached\r\n")
-                    self.world.at(self._last_down, lambda: self._through(self._be_ended))
+                    self.world.at(self._last_down, lambda: self._transmit(self._receive_eof))
             else:
                 self._error = errno.ECONNREFUSED
                 self._ended = True
-            self._stir()
+            self._mark_ready()
 
-        self.world.at(self.world.now + server.down_ns(), lambda: server.through(told))
+        self.world.at(self.world.now + server.down_ns(), lambda: server.transmit(finish_connect))
 
     def send(self, data: bytes | bytearray, flags: int = 0) -> int:
         if self._error or self._ended or self.closed_ns:
             raise BrokenPipeError(errno.EPIPE, "Broken pipe")
         server, world = self._server, self.world
         assert server is not None
-        whole, sent_ns = bytes(data), world.now
+        payload, sent_ns = bytes(data), world.now
         if self.is_lost:
-            world.dropped += whole
-        self._last_up = max(self._last_up, world.now + server.up_ns() + world.distances_ns[self.port])
-        world.at(self._last_up, lambda: self._through(lambda: server.arrive(self, whole, sent_ns)))
+            world.dropped += payload
+        self._last_up = max(self._last_up, world.now + server.up_ns() + world.added_latency_ns[self.port])
+        world.at(self._last_up, lambda: self._transmit(lambda: server.arrive(self, payload, sent_ns)))
         return len(data)
 
     def recv(self, size: int) -> bytes:
@@ -124,11 +124,11 @@ class Socket:
         def end() -> None:
             if self in server.connections and not server.paused:
                 server.connections.pop(self, None)
-                self.world.at(max(self._last_down, world.now + server.down_ns()), self._be_ended)
+                self.world.at(max(self._last_down, world.now + server.down_ns()), self._receive_eof)
             elif server.paused:
                 world.at(world.now + 10 * MS, end)
 
-        world.at(self._last_up, lambda: self._through(end))
+        world.at(self._last_up, lambda: self._transmit(end))
 
     def close(self) -> None:
         """The server still executes data on its way, unless the socket has unread input or is reset."""
@@ -142,7 +142,7 @@ class Socket:
         if self._inbox or self._resets_on_close:
             server.connections.pop(self, None)
         if self.channels:
-            self.world.at(self.world.now + server.up_ns(), lambda: server.through(self.channels.clear))
+            self.world.at(self.world.now + server.up_ns(), lambda: server.transmit(self.channels.clear))
 
     def detach(self) -> int:
         """Called if the descriptor belongs to another file, which happens if a watchdog outlives
@@ -159,14 +159,16 @@ class Socket:
         if not data or self.closed_ns:
             return
         self.bytes_down += len(data)
-        self._last_down = max(self._last_down, world.now + server.down_ns() + world.distances_ns[self.port])
+        self._last_down = max(
+            self._last_down, world.now + server.down_ns() + world.added_latency_ns[self.port]
+        )
 
-        def come() -> None:
+        def deliver() -> None:
             if not self._ended and not self._error:
                 self._inbox.append(data)
-                self._stir()
+                self._mark_ready()
 
-        world.at(self._last_down, lambda: self._through(come))
+        world.at(self._last_down, lambda: self._transmit(deliver))
 
     def was_read_before(self, offset: int, when_ns: int) -> bool:
         """Whether the client had read the reply that begins at this offset before that time."""
@@ -176,12 +178,12 @@ class Socket:
         """Reset the connection at once, before data that is still on its way to the client."""
         if not self._ended and not self.is_lost:
             self._error = errno.ECONNRESET
-            self._stir()
+            self._mark_ready()
 
-    def _be_ended(self) -> None:
+    def _receive_eof(self) -> None:
         if not self.is_lost:
             self._ended = True
-            self._stir()
+            self._mark_ready()
 
     # ---- the network ----
 
@@ -203,12 +205,12 @@ class Socket:
             self.reset_by_server()
         else:
             for call in held:
-                self._through(call)
+                self._transmit(call)
 
-    def _through(self, call: Callable[[], object]) -> None:
+    def _transmit(self, call: Callable[[], object]) -> None:
         assert self._server is not None
         if self._stalled is None:
-            self._server.through(lambda: self.is_lost or call())
+            self._server.transmit(lambda: self.is_lost or call())
         else:
             self._stalled.append(call)
 
@@ -223,7 +225,7 @@ class Socket:
             found |= select.POLLOUT
         return found
 
-    def _stir(self) -> None:
+    def _mark_ready(self) -> None:
         if not self.closed_ns:
             self.world.ready.add(self.fd)
             if self.fd in self.world.watched:
@@ -246,8 +248,8 @@ class Poll:
     def poll(self, timeout: int | None = None) -> list[tuple[int, int]]:
         found = []
         for fd, wanted in self._wanted.items():
-            one = self._world.sockets.get(fd)
-            events = one.events() & wanted if one is not None else 0
+            sock = self._world.sockets.get(fd)
+            events = sock.events() & wanted if sock is not None else 0
             if events:
                 found.append((fd, events))
         return found
@@ -263,5 +265,5 @@ class _Module:
 
 def sockets(world: World) -> Iterator[tuple[str, _Module]]:
     """The replacements for the modules `socket` and `select`."""
-    yield "socket", _Module(socket, SocketType=lambda family, engine_kind: Socket(world, family))
+    yield "socket", _Module(socket, SocketType=lambda family, kind: Socket(world, family))
     yield "select", _Module(select, poll=lambda: Poll(world))

@@ -1,4 +1,4 @@
-"""One run: transactions of several clients on one server that fails, and conditions that must always hold.
+"""Scenario: several clients run transactions on one server that fails.
 
 Each sale takes one from a stock, adds one to a number, and adds its own name to a record. It is a ``with``
 block, an ``update``, or a plain block that uses the application's own client. A supplier adds to the stock
@@ -38,20 +38,27 @@ from redbolt._transaction.transaction import Transaction
 from redbolt.asyncio import Lock
 from redbolt.node import Node
 
-from .data import NEVER_MS, Commands
-from .scene import LIMIT, Outcome, Simulation
+from .commands import NEVER_MS, Commands
+from .scenario import NODE_TIMEOUT, Outcome, Simulation
 from .world import MS, Server, Violation
 
-__all__ = ["play_transactions"]
+__all__ = ["simulate_transactions"]
 
 NAME, NUMBER, RECORD, LIST = b"name", b"number", b"record", b"list"
 STOCK, OFFER, ARTICLE, BUYERS = b"stock", b"offer", b"article", b"buyers"
 ORDERS = Field(ARTICLE, b"orders")  # as many as there are buyers
-RATES = (0.9901, 1.0, 1.0099)  # of the server's clock
-PATIENCE = 60.0  # seconds: far more than a transaction needs when nothing fails
-FAILING = ("write to a list", "fail to run", "fail to rehearse")
-WAYS = {"assign": 10, "fields": 5, "run": 4, "read": 2, "raise": 3, **dict.fromkeys(FAILING, 1)}
-"""What a transaction does, and how often."""
+CLOCK_RATES = (0.9901, 1.0, 1.0099)  # of the server's clock
+FINISH_TIMEOUT = 60.0  # seconds: far more than a transaction needs when nothing fails
+FAILING_ACTIONS = ("write to a list", "fail to run", "fail to rehearse")
+ACTION_WEIGHTS = {
+    "assign": 10,
+    "fields": 5,
+    "run": 4,
+    "read": 2,
+    "raise": 3,
+    **dict.fromkeys(FAILING_ACTIONS, 1),
+}
+"""The actions of a transaction, with their weights."""
 
 
 class View(NamedTuple):
@@ -61,8 +68,8 @@ class View(NamedTuple):
     supplied: int
 
 
-class _Raised(Exception):
-    """What a sale raises, with the `View` that it has read."""
+class _SaleError(Exception):
+    """The exception that a sale raises, with the `View` that the sale has read."""
 
 
 @dataclass
@@ -70,23 +77,23 @@ class Sale:
     """The code of one transaction; ``tx`` is that of its last run."""
 
     name: bytes
-    api: str
+    action: str
     tx: Any = None
 
     @property
     def keys(self) -> list[Any]:
-        fields = [ORDERS, Member(BUYERS, self.name)] if self.api == "fields" else []
+        fields = [ORDERS, Member(BUYERS, self.name)] if self.action == "fields" else []
         return [NUMBER, RECORD, STOCK, OFFER, *fields]
 
     def __call__(self, tx: Transaction) -> View:
-        self.tx, name, api = tx, self.name, self.api
+        self.tx, name, action = tx, self.name, self.action
         number, record, stock = int(tx[NUMBER] or 0), tx[RECORD] or b"", int(tx[STOCK] or 0)
         view = View(record, stock + number)
         if number != record.count(b" "):
             raise Violation(f"{name!r} has read the number {number}, and the record {record[-60:]!r}")
-        if api == "read":
+        if action == "read":
             return view
-        if api == "run":
+        if action == "run":
             tx.run("INCR", NUMBER)
             tx.run("APPEND", RECORD, b" " + name)
             tx.run("INCRBY", STOCK, -1)
@@ -94,46 +101,46 @@ class Sale:
             tx[NUMBER], tx[RECORD], tx[STOCK] = number + 1, record + b" " + name, stock - 1
         if tx[OFFER] is not None:
             tx[OFFER] = name
-        if api == "fields":
+        if action == "fields":
             if tx[Member(BUYERS, name)]:
                 raise Violation(f"{name!r} runs again after it was written")
             tx[Member(BUYERS, name)], tx[ORDERS] = True, int(tx[ORDERS] or 0) + 1
-        elif api == "write to a list":
+        elif action == "write to a list":
             tx[LIST] = name
-        elif api == "fail to run":
+        elif action == "fail to run":
             tx.run("APPEND", LIST, name)
-        elif api == "fail to rehearse":
+        elif action == "fail to rehearse":
             tx.run("INCR", RECORD)
-        if api == "raise" or stock < 1:
-            raise _Raised(view)
+        if action == "raise" or stock < 1:
+            raise _SaleError(view)
         return view
 
 
 class Ledger(Simulation):
     """The state of one run."""
 
-    clients, tasks = (2, 3), (1, 7)  # at least and at most; the tasks are those of each client
-    lost_replies = 0.05  # of the commits
+    clients, tasks = (2, 3), (1, 7)  # minimum and maximum; the tasks are per client
+    lost_reply_rate = 0.05  # the share of commits
 
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
         rng = self.rng
         self.lease_ms = rng.choice((200, 500, 2000, 30_000))
-        self.server = server = Server(self.world, 20_000, rng.choice(RATES), rng.random() < 0.7)
-        self.client = Commands(server)  # the application's own
-        self.forms = rng.choices((self.in_block, self.in_update, self.in_plain_block), (3, 5, 1), k=4)
+        self.server = server = Server(self.world, 20_000, rng.choice(CLOCK_RATES), rng.random() < 0.7)
+        self.client = Commands(server)  # the application's own client
+        self.sale_styles = rng.choices((self.in_block, self.in_update, self.in_plain_block), (3, 5, 1), k=4)
         self.supplied = 0
         server.keys[LIST] = [b"one"], NEVER_MS
-        self.calm(server)
-        self.lurks = False  # whether all clients stand still after the next commit
+        self.set_normal_latency(server)
+        self.stalls_after_commit = False  # whether all clients stall after the next commit
         self.record = b""  # as it was at the last event
         self.written: set[bytes] = set()
         self.refused: set[bytes] = set()
-        self.world.on_event = self.look
+        self.world.on_event = self.check_invariants
 
-    # ---- conditions ----
+    # ---- invariants ----
 
-    def look(self) -> None:
+    def check_invariants(self) -> None:
         """Check what was written since the last event."""
         record = self.server.get(RECORD) or b""
         if record is self.record:
@@ -150,18 +157,18 @@ class Ledger(Simulation):
         number = int(self.server.get(NUMBER) or 0)
         if number != len(self.written):
             raise Violation(f"{len(self.written)} transactions were written, and the number is {number}")
-        self.count_goods()
-        if self.lurks:  # the reply is lost, and the client stands still before it can ask again
-            self.lurks = False
+        self.check_stock()
+        if self.stalls_after_commit:  # the reply is lost, and the client stalls before it can retry
+            self.stalls_after_commit = False
             self.server.reset_connections()
-            self.leap()
-        elif not self.over and self.rng.random() < self.lost_replies:
+            self.stall_clients()
+        elif not self.is_stopping and self.rng.random() < self.lost_reply_rate:
             self.seen["lost reply"] += 1
             self.server.reset_connections()
-            self.lurks = self.rng.random() < 0.1
+            self.stalls_after_commit = self.rng.random() < 0.1
 
-    def count_goods(self) -> None:
-        """Check the keys beside the record."""
+    def check_stock(self) -> None:
+        """Check the stock, the buyers and the offer against the record."""
         stock, sold = int(self.server.get(STOCK) or 0), len(self.written)
         if stock < 0 or stock != self.supplied - sold:
             raise Violation(f"{sold} of {self.supplied} were sold, and the stock is {stock}")
@@ -183,7 +190,7 @@ class Ledger(Simulation):
         self.check_outcome(name, wrote, "its result")
 
     def check_outcome(self, name: bytes, written: bool, source: object) -> None:
-        """A caller is told whether its sale was written."""
+        """Check that the outcome reported to a caller matches the record."""
         if written != (name in self.written):
             raise Violation(f"{name!r} is wrongly told by {source!r} that written is {written}")
         if not written:
@@ -192,17 +199,20 @@ class Ledger(Simulation):
     # ---- clients ----
 
     def lock(self, client: int, **options: Any) -> Lock:
-        """Make a lock for a client, which has its own engine; see `Play.lock`."""
+        """Make a lock for a client, which has its own engine; see `MutualExclusion.lock`."""
         node = Node("127.0.0.1", self.server.port, connect_timeout=100.0 + client)
-        return Lock(node, NAME, self.lease_ms / 1000, engine="pure", node_timeout=LIMIT, **options)
+        return Lock(node, NAME, self.lease_ms / 1000, engine="pure", node_timeout=NODE_TIMEOUT, **options)
 
     async def use(self, client: int, task: int) -> None:
         """Do one transaction after the other; cancel some at random."""
         rng, world, count = self.rng, self.world, 0
         lock = self.lock(client, renew=rng.random() < 0.3)
-        while not self.over:
+        while not self.is_stopping:
             count += 1
-            sale = Sale(b"%d.%d.%d" % (client, task, count), *rng.choices(list(WAYS), list(WAYS.values())))
+            sale = Sale(
+                b"%d.%d.%d" % (client, task, count),
+                *rng.choices(list(ACTION_WEIGHTS), list(ACTION_WEIGHTS.values())),
+            )
             work = asyncio.ensure_future(self.sell(lock, sale))
             if rng.random() < 0.1:
                 world.at(world.now + int(rng.random() * 3 * MS), self.supply)
@@ -213,12 +223,12 @@ class Ledger(Simulation):
                 await work
             except asyncio.CancelledError:
                 self.seen["cancelled"] += 1
-            if rng.random() < 0.8:  # asking sends the commit again, which nothing may depend on
-                await self.ask(sale)
+            if rng.random() < 0.8:  # not always: the check resends the commit, which could hide a bug
+                await self.check_was_written(sale)
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.uniform(0, 0.01))
 
-    async def ask(self, sale: Sale) -> None:
+    async def check_was_written(self, sale: Sale) -> None:
         """Compare ``was_written`` with the record."""
         try:
             if sale.tx is not None:
@@ -227,32 +237,32 @@ class Ledger(Simulation):
             self.seen["never known"] += 1
 
     async def sell(self, lock: Lock, sale: Sale) -> None:
-        """One sale, and what its outcome says."""
+        """Run one sale, and check its outcome."""
         rng, name, before = self.rng, sale.name, View(self.record, self.supplied)
         options = (
             {"blocking_timeout": rng.choice((0.001, self.lease_ms / 1000))} if rng.random() < 0.1 else {}
         )
         try:
-            view = await rng.choice(self.forms)(lock, sale, **options)
+            view = await rng.choice(self.sale_styles)(lock, sale, **options)
         except ReleaseUnconfirmed:
             self.seen["unconfirmed"] += 1
-        except _Raised as error:
+        except _SaleError as error:
             self.check_view(name, before, error.args[0], False)
         except LockError as error:
             self.seen[type(error).__name__] += 1
             self.check_outcome(name, False, error)
             if isinstance(error, LockTimeout) and not options:
                 raise Violation(f"{name!r} waits without a limit, and is told: {error}") from error
-            if type(error) is TransactionError and sale.api not in FAILING:
+            if type(error) is TransactionError and sale.action not in FAILING_ACTIONS:
                 raise Violation(f"{name!r} has got the error of another sale: {error}") from error
         else:
             if view is None:
                 return
-            if sale.api in FAILING:
+            if sale.action in FAILING_ACTIONS:
                 raise Violation(f"{name!r} has returned, and had to be refused")
-            self.check_view(name, before, view, sale.api != "read")
+            self.check_view(name, before, view, sale.action != "read")
             results = [view.record.count(b" ") + 1, len(view.record) + len(name) + 1]
-            if sale.api == "run" and sale.tx.results[:2] != results:
+            if sale.action == "run" and sale.tx.results[:2] != results:
                 raise Violation(f"{name!r} has the results {sale.tx.results}")
 
     async def in_update(self, lock: Lock, sale: Sale, **options: Any) -> View:
@@ -270,7 +280,7 @@ class Ledger(Simulation):
             return sale(tx)
 
     async def in_plain_block(self, lock: Lock, sale: Sale, **options: Any) -> None:
-        """Sell by the application's own client. No error of the lock says anything about that."""
+        """Sell through the application's own client. Lock errors do not tell whether that write happened."""
         with contextlib.suppress(LockError):
             async with lock:
                 record = self.record
@@ -279,7 +289,7 @@ class Ledger(Simulation):
                     self.client(b"SET", RECORD, record + b" " + sale.name)
                     self.client(b"INCR", NUMBER)
                     self.client(b"INCRBY", STOCK, b"-1")
-                    self.look()
+                    self.check_invariants()
 
     def supply(self) -> None:
         """Add to the stock and make an offer, without the lock."""
@@ -296,16 +306,16 @@ class Ledger(Simulation):
         elif chance < 0.3:
             await asyncio.sleep(self.rng.uniform(0, 0.005))
 
-    async def stand_still(self) -> None:
+    async def inject_stalls(self) -> None:
         """Now and then, no client runs for a while. The server's keys expire meanwhile."""
         while True:
             await asyncio.sleep(self.rng.uniform(0, 10 * self.lease_ms / 1000))
             if self.rng.random() < 0.5:
-                self.lurks = True
+                self.stalls_after_commit = True
             else:
-                self.leap()
+                self.stall_clients()
 
-    def leap(self) -> None:
+    def stall_clients(self) -> None:
         """Let time pass while no client runs."""
         self.seen["stood still"] += 1
         self.world.now += int(self.rng.choice((0.5, 1.5)) * self.lease_ms * MS)
@@ -320,17 +330,17 @@ class Ledger(Simulation):
             for client in range(clients)
             for task in range(rng.randint(*self.tasks))
         ]
-        faults = [asyncio.ensure_future(self.trouble()), asyncio.ensure_future(self.stand_still())]
+        faults = [asyncio.ensure_future(self.inject_faults()), asyncio.ensure_future(self.inject_stalls())]
         done: set[asyncio.Future[None]] = set()
         while world.count < self.events and not done:
             done, _ = await asyncio.wait([*tasks, *faults], timeout=0.1, return_when=asyncio.FIRST_COMPLETED)
-        for one in done:  # a task that ends has found a violation
-            one.result()
-        self.over = True
-        for one in faults:
-            one.cancel()
-        self.heal(self.server)
-        _, late = await asyncio.wait(tasks, timeout=PATIENCE + 3 * self.lease_ms / 1000)
+        for future in done:  # a task that ends has found a violation
+            future.result()
+        self.is_stopping = True
+        for future in faults:
+            future.cancel()
+        self.restore_server(self.server)
+        _, late = await asyncio.wait(tasks, timeout=FINISH_TIMEOUT + 3 * self.lease_ms / 1000)
         if late:
             raise Violation(f"nothing fails any more, and {len(late)} transactions do not end")
         for task in tasks:
@@ -352,12 +362,12 @@ class Ledger(Simulation):
             self.supply()
             sale, before = Sale(b"%d.last" % client, "assign"), View(self.record, self.supplied)
             self.check_view(sale.name, before, await self.in_update(self.lock(client), sale), True)
-        await asyncio.sleep(2 * LIMIT)
+        await asyncio.sleep(2 * NODE_TIMEOUT)
         if (left := self.server.get(NAME)) is not None:
             raise Violation(f"all transactions have ended, and the lock is held by {left!r}")
         await self.close()
 
 
-def play_transactions(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed; see `tests.simulation.play.play`."""
+def simulate_transactions(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed; see `simulate_exclusion`."""
     return Ledger(seed, events).result(seed, mutant)

@@ -10,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from . import lua
-from .data import NEVER_MS, Commands, Failure, Reply, packed
+from .commands import NEVER_MS, Commands, ErrorReply, Reply, encode_reply
 
 if TYPE_CHECKING:
     from .sockets import Socket
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
 __all__ = ["MS", "Server", "Violation", "World", "tokens_in"]
 
 MS: Final = 1_000_000
-_LATEST_PUSH_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
+_MAX_PUSH_DELAY_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
 _TICK: Final = 0.1  # seconds by which an idle server ends a blocking command late
 _RECEIPT: Final = b"redisson_unlock_latch:"  # such a key belongs to one release
 
 
 def _push(*parts: Reply) -> bytes:
-    return b">" + packed(list(parts), True)[1:]
+    return b">" + encode_reply(list(parts), True)[1:]
 
 
 def tokens_in(value: Any) -> Container[bytes]:
@@ -33,7 +33,7 @@ def tokens_in(value: Any) -> Container[bytes]:
 
 
 class Violation(AssertionError):
-    """A condition that must always hold does not hold."""
+    """An invariant is broken."""
 
 
 class _Pop(NamedTuple):
@@ -49,7 +49,7 @@ class World:
     Attributes:
         now: the time in nanoseconds.
         count: how many events have run.
-        distances_ns: by port, how much longer each message takes.
+        added_latency_ns: by port, how much longer each message takes.
         dropped: all data that was sent on silently dropped connections.
         watched: descriptors that the watchdog waits for.
         on_event: called after each event.
@@ -61,7 +61,7 @@ class World:
         self.count = 0
         self.servers: dict[int, Server] = {}
         self.sockets: dict[int, Socket] = {}
-        self.distances_ns: Counter[int] = Counter()
+        self.added_latency_ns: Counter[int] = Counter()
         self.dropped = bytearray()
         self.watched: dict[int, int] = {}
         self.wake_watchdog: Callable[[], object] = lambda: None
@@ -104,9 +104,9 @@ class Server:
 
     Attributes:
         native: whether it supports the compare-and-set and compare-and-delete commands.
-        grants_own: a deliberate mistake: SET NX succeeds if the key already holds the same token.
+        grants_same_token: a deliberate mistake: SET NX succeeds if the key already holds the same token.
         up_ns, down_ns: return the delay of each message to the server, and from it.
-        cut: the network holds all messages back until `mend` is called.
+        is_partitioned: the network holds all messages back until `end_partition` is called.
         is_full: it turns new connections away, as at its ``maxclients``.
         pushes: whether its messages and notifications arrive.
         on_command: called with each connection and command; returns the error that refuses it, if any.
@@ -114,8 +114,8 @@ class Server:
         on_delete: called with the connection and the value whenever a client deletes a confirmed copy, that
             is, a value whose write was acknowledged to its writer before the delete was sent.
         on_publish: called with each subscriber, the message, and a function that sends it.
-        forgot_ns: when it last lost its data.
-        pops: how many blocking pops have ended at a door that was "opened", and at one that was "shut".
+        data_lost_ns: when it last lost its data.
+        pops: how many blocking pops found their wake-up key ("opened"), and how many timed out ("shut").
     """
 
     def __init__(self, world: World, port: int, rate: float, native: bool) -> None:
@@ -123,16 +123,16 @@ class Server:
         self.keys: dict[bytes, tuple[Any, int]] = {}
         self.connections: dict[Socket, None] = {}
         self.up = self.pushes = True
-        self.paused = self.cut = self.is_full = False
-        self.grants_own = False
-        self.born_ns = -1_000_000 * MS
-        self.forgot_ns = -1
+        self.paused = self.is_partitioned = self.is_full = False
+        self.grants_same_token = False
+        self.started_ns = -1_000_000 * MS
+        self.data_lost_ns = -1
         self.commands = 0
         self.pops: Counter[str] = Counter()
         self.up_ns: Callable[[], int] = lambda: 0
         self.down_ns: Callable[[], int] = lambda: 0
         self.on_write: Callable[[Socket | None, bytes, int], object] = lambda peer, token, sent_ns: None
-        self.on_command: Callable[[Socket, list[bytes]], Failure | None] = lambda peer, words: None
+        self.on_command: Callable[[Socket, list[bytes]], ErrorReply | None] = lambda peer, arguments: None
         self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
         self.on_delete: Callable[[Socket, Any], object] = lambda peer, value: None
@@ -155,46 +155,46 @@ class Server:
         while self._backlog and not self.paused:
             self._execute(*self._backlog.popleft())
 
-    def crash(self, forgets: bool) -> None:
+    def crash(self, loses_data: bool) -> None:
         """End the process. Commands that it received but did not execute are lost."""
         self.up = self.paused = False
         self._backlog.clear()
         self._readers.clear()
-        for one in list(self.connections):
-            one.reset_by_server()
+        for connection in list(self.connections):
+            connection.reset_by_server()
         self.connections.clear()
-        if forgets:
+        if loses_data:
             self.keys.clear()
             self._scripts.clear()
-            self.forgot_ns = self.world.now
+            self.data_lost_ns = self.world.now
 
     def start(self) -> None:
         self.up = True
-        self.born_ns = self.world.now
+        self.started_ns = self.world.now
 
-    def mend(self) -> None:
+    def end_partition(self) -> None:
         """Let the network deliver messages again, first those that it held back."""
-        self.cut = False
+        self.is_partitioned = False
         held, self._held = self._held, deque()
         for call in held:
             call()
 
     def reset_connections(self) -> None:
         """Reset all connections at once; data on its way to the client is lost."""
-        for one in list(self.connections):
-            one.reset_by_server()
+        for connection in list(self.connections):
+            connection.reset_by_server()
         self.connections.clear()
 
     def lose_connections(self) -> None:
-        """Lose all connections in silence, as when a firewall forgets them. New ones work."""
-        for one in self.connections:
-            one.lose()
+        """Drop all connections silently, as when a firewall forgets them. New connections work."""
+        for connection in self.connections:
+            connection.lose()
 
     # ---- the network ----
 
-    def through(self, call: Callable[[], object]) -> None:
-        """Deliver a message now, or after `mend` if the network is cut."""
-        if self.cut:
+    def transmit(self, call: Callable[[], object]) -> None:
+        """Deliver a message now, or after `end_partition` if the network is partitioned."""
+        if self.is_partitioned:
             self._held.append(call)
         else:
             call()
@@ -219,7 +219,7 @@ class Server:
             return None
         return found[0]
 
-    def ends_ns(self, key: bytes) -> int:
+    def expiry_ns(self, key: bytes) -> int:
         """When the key expires, by the clock of the world."""
         return int((self.keys[key][1] + 1) * MS / self.rate) + 1
 
@@ -227,18 +227,18 @@ class Server:
         """Notify a client of the next change of a key."""
         self._readers.setdefault(key, {})[peer] = None
         if self.get(key) is not None and self.keys[key][1] != NEVER_MS:
-            self._tell_of_its_end(key)
+            self._schedule_expiry(key)
 
-    def _tell_of_its_end(self, key: bytes) -> None:
+    def _schedule_expiry(self, key: bytes) -> None:
         """Schedule the notification that a key has expired, for the clients that have read the key."""
         entry = self.keys[key]
 
         def expire() -> None:
             if self.keys.get(key) is entry and self.get(key) is None:
                 del self.keys[key]
-                self._tell(key, None)
+                self._invalidate(key, None)
 
-        self.world.at(self.ends_ns(key) + int(self.world.rng.random() * _LATEST_PUSH_NS), expire)
+        self.world.at(self.expiry_ns(key) + int(self.world.rng.random() * _MAX_PUSH_DELAY_NS), expire)
 
     def store(self, peer: Socket | None, key: bytes, value: Any, end_ms: int = NEVER_MS) -> None:
         """Set or delete a key."""
@@ -253,7 +253,7 @@ class Server:
             self.keys[key] = value, end_ms
         elif self.keys.pop(key, None) is None:
             return
-        self._tell(key, peer)
+        self._invalidate(key, peer)
 
     def note_delete(self, peer: Socket | None, key: bytes, sent_ns: int) -> None:
         """Call `on_delete` if the key that is about to be deleted is a confirmed copy."""
@@ -262,7 +262,7 @@ class Server:
             if writer.was_read_before(offset, sent_ns):
                 self.on_delete(peer, self.get(key))
 
-    def _tell(self, key: bytes, writer: Socket | None) -> None:
+    def _invalidate(self, key: bytes, writer: Socket | None) -> None:
         for peer in self._readers.pop(key, ()):
             if peer is not writer and self.pushes:
                 peer.send_down(_push(b"invalidate", [key]))
@@ -285,19 +285,19 @@ class Server:
             return
 
         parts = data.split(b"\r\n")
-        at, last, answer = 0, len(parts) - 1, b""
-        while at < last:
-            words = int(parts[at][1:])
-            argv = parts[at + 2 : at + 2 * words + 1 : 2]
-            at += 2 * words + 1
+        offset, last, replies = 0, len(parts) - 1, b""
+        while offset < last:
+            argument_count = int(parts[offset][1:])
+            argv = parts[offset + 2 : offset + 2 * argument_count + 1 : 2]
+            offset += 2 * argument_count + 1
             self.commands += 1
             if argv[0] == b"BZPOPMIN" and self.get(argv[1]) is None:
-                pop = self._blocked[peer] = _Pop(argv, [(b"\r\n".join(parts[at:]), sent_ns)])
+                pop = self._blocked[peer] = _Pop(argv, [(b"\r\n".join(parts[offset:]), sent_ns)])
                 length_ns = int((float(argv[2]) + self.world.rng.random() * _TICK) * 1e9)
                 self.world.at(self.world.now + length_ns, partial(self._end_pop, peer, pop))
                 break
-            answer += self._run(peer, argv, sent_ns)
-        peer.send_down(answer)
+            replies += self._run(peer, argv, sent_ns)
+        peer.send_down(replies)
 
         for other, pop in list(self._blocked.items()):
             if self.get(pop.argv[1]) is not None:
@@ -321,13 +321,13 @@ class Server:
     def _run(self, peer: Socket, argv: list[bytes], sent_ns: int) -> bytes:
         name, commands = argv[0], Commands(self, peer, sent_ns)
         if refusal := self.on_command(peer, argv):
-            return packed(refusal, peer.tracks)
+            return encode_reply(refusal, peer.tracks)
         if name == b"DEL" and not argv[1].startswith(_RECEIPT) and (found := self.get(argv[1])) is not None:
             raise Violation(f"somebody deletes {found!r}, whosever it is")
         if name in (b"EVAL", b"EVALSHA"):
-            return packed(self._run_script(commands, *argv), peer.tracks)
+            return encode_reply(self._run_script(commands, *argv), peer.tracks)
         if commands.knows(name):
-            return packed(commands(*argv), peer.tracks)
+            return encode_reply(commands(*argv), peer.tracks)
         if name == b"SUBSCRIBE":
             peer.channels.add(argv[1])
             return _push(b"subscribe", argv[1], len(peer.channels))
@@ -338,11 +338,13 @@ class Server:
             return b"+OK\r\n"
         return b"+PONG\r\n" if name == b"PING" else b"-ERR unknown command\r\n"
 
-    def _run_script(self, commands: Commands, name: bytes, body: bytes, keys: bytes, *words: bytes) -> Reply:
+    def _run_script(
+        self, commands: Commands, name: bytes, body: bytes, keys: bytes, *arguments: bytes
+    ) -> Reply:
         if b"uptime_in_seconds" in body:
-            return (self.world.now - self.born_ns) // (1000 * MS)
+            return (self.world.now - self.started_ns) // (1000 * MS)
         if name == b"EVAL":
             self._scripts[lua.digest(body)] = body
         elif not (body := self._scripts.get(body, b"")):
-            return Failure("NOSCRIPT No matching script.")
-        return lua.evaluate(body, words[: int(keys)], words[int(keys) :], commands, self.native)
+            return ErrorReply("NOSCRIPT No matching script.")
+        return lua.evaluate(body, arguments[: int(keys)], arguments[int(keys) :], commands, self.native)

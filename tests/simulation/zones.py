@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from .scene import Simulation
+from .scenario import Simulation
 from .world import MS, Server
 
 __all__ = ["Zones"]
@@ -20,15 +20,15 @@ class Zones(Simulation):
         self.servers = [Server(self.world, 20_000 + zone, 1.0, native=True) for zone in range(count)]
         self.clients: list[list[str]] = [[] for _ in range(count)]
         for server_zone, server in enumerate(self.servers):
-            self.calm(server)
+            self.set_normal_latency(server)
             for zone, urls in enumerate(self.clients):
                 port = 21_000 + 100 * zone + server_zone
                 self.world.servers[port] = server
-                self.world.distances_ns[port] = 0 if zone == server_zone else round_trip_ms * MS // 2
+                self.world.added_latency_ns[port] = 0 if zone == server_zone else round_trip_ms * MS // 2
                 urls.append(f"redis://127.0.0.1:{port}")
 
     async def restart_empty(self, server: Server) -> None:
-        server.crash(forgets=True)
+        server.crash(loses_data=True)
         await asyncio.sleep(1)
         server.start()
         await asyncio.sleep(1)  # the longest reconnect backoff is shorter

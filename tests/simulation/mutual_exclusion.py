@@ -1,4 +1,4 @@
-"""One run: clients that use the same lock, nodes that fail, and conditions that must always hold.
+"""Scenario: clients use the same lock while nodes fail. These invariants must always hold:
 
 -   Two leases of different holders are never valid at the same time.
 -   While a lease is valid, a quorum of the nodes has its token (unless a node has lost its data).
@@ -7,7 +7,7 @@
 -   After a release has begun, no command is sent that writes its token.
 -   Calls end in time, and send a bounded number of commands.
 -   After the faults every client can acquire the lock again, and at the end no key or connection is left.
-    Only a write that outlasts its undo may leave a key; see `Play.on_write`.
+    Only a write that outlasts its undo may leave a key; see `MutualExclusion.on_write`.
 
 Every other run uses the worst case instead of random values: node clocks that run as fast as permitted,
 holders that hold until the last instant, requests that arrive at once and replies that arrive at the last
@@ -30,21 +30,21 @@ from redbolt.asyncio import Lock, RedLock
 from redbolt.lease import Lease
 from redbolt.node import Node
 
-from .data import Commands
-from .scene import LIMIT, Outcome, Simulation
+from .commands import Commands
+from .scenario import NODE_TIMEOUT, Outcome, Simulation
 from .sockets import Socket
 from .world import MS, Server, Violation
 
-__all__ = ["Play", "play"]
+__all__ = ["MutualExclusion", "simulate_exclusion"]
 
 NAME = b"name"
-FASTEST = 1.0099  # the highest permitted rate of a node's clock relative to ours: just below the drift factor
-SLACK = 0.01  # seconds that a call may exceed its timeout: a round trip, and the pauses of the engine
+MAX_CLOCK_RATE = 1.0099  # of a node's clock relative to ours: just below the drift factor
+SLACK = 0.01  # seconds that a call may exceed its timeout: a round trip, and the engine's backoffs
 MAX_COMMANDS = 60  # per call and node
-MOST_IN_WAITING = 250  # per waiter, second and node: some retry after 50 ms at the latest
+MAX_WAITER_COMMANDS = 250  # per waiter, second and node: some retry after 50 ms at the latest
 
 
-class Play(Simulation):
+class MutualExclusion(Simulation):
     """The state of one run."""
 
     node_counts: Sequence[int] = range(1, 8)
@@ -57,76 +57,84 @@ class Play(Simulation):
     def __init__(self, seed: int, events: int, mutant: str | None = None) -> None:
         super().__init__(seed, events)
         rng = self.rng
-        self.of = rng.choice(self.node_counts)
-        self.quorum = self.of // 2 + 1
+        self.node_count = rng.choice(self.node_counts)
+        self.quorum = self.node_count // 2 + 1
         self.lease_ms = rng.choice(self.leases_ms)
-        self.forgets = rng.random() < 0.3  # nodes may lose their data, and are then not trusted for a while
+        # Nodes may lose their data, and are then not trusted for a while.
+        self.loses_data = rng.random() < 0.3
         self.leases: list[Lease] = []
         self.released: dict[bytes, int] = {}
-        self.late: dict[bytes, str] = {}
+        self.late_writes: dict[bytes, str] = {}
         self.abandoned: set[bytes] = set()  # tokens whose holder was cancelled: their keys expire
-        self.past_undo: set[tuple[int, bytes]] = set()  # port and token of writes that outlasted their undo
-        self.handed_on: set[bytes] = set()  # tokens that a release has handed off unchanged
+        # Port and token of writes that outlasted their undo.
+        self.writes_after_undo: set[tuple[int, bytes]] = set()
+        self.handed_off: set[bytes] = set()  # tokens that a release has handed off unchanged
         self.asked_queue_ns: dict[object, int] = {}  # when each task last asked the server's queue
         self.calls = 0
         native = rng.random() < 0.7
-        for number in range(self.of):
-            rate = FASTEST if self.worst else rng.choice((1 / FASTEST, 1.0, FASTEST))
+        for number in range(self.node_count):
+            rate = (
+                MAX_CLOCK_RATE
+                if self.is_worst_case
+                else rng.choice((1 / MAX_CLOCK_RATE, 1.0, MAX_CLOCK_RATE))
+            )
             server = Server(self.world, 20_000 + number, rate, native)
-            server.grants_own = mutant == "own-key"
+            server.grants_same_token = mutant == "own-key"
             server.on_write = self.on_write
             server.on_delete = self.on_delete
-            self.calm(server)
+            self.set_normal_latency(server)
         self.begun_ns = self.world.now
-        self.world.on_event = self.look
+        self.world.on_event = self.check_invariants
 
-    # ---- conditions ----
+    # ---- invariants ----
 
-    def look(self) -> None:
+    def check_invariants(self) -> None:
         """Check that there is only one holder, and that a quorum of nodes has its token."""
         valid = [lease for lease in self.leases if lease.held]
         if len(valid) != len(self.leases):
             self.leases = valid
         if len(valid) > 1:
             raise Violation(f"two hold it: {valid}")
-        if valid and not self.forgets:
+        if valid and not self.loses_data:
             token = valid[0].token
-            have = sum(server.get(NAME) == token for server in self.world.servers.values())
-            if have < self.quorum:
-                raise Violation(f"{valid[0]} is valid, and only {have} of {self.of} nodes know of it")
+            copies = sum(server.get(NAME) == token for server in self.world.servers.values())
+            if copies < self.quorum:
+                raise Violation(
+                    f"{valid[0]} is valid, and only {copies} of {self.node_count} nodes know of it"
+                )
 
     def on_write(self, peer: Socket | None, token: bytes, sent_ns: int) -> None:
         """Record a write of a token that was sent after the token's release, or that has outlasted its undo:
         a client may give up the undo and the connection when the lease would have ended.
         """
         if peer is not None and peer.given_up_ns >= sent_ns + self.lease_ms * MS:
-            self.past_undo.add((peer.port, token))
+            self.writes_after_undo.add((peer.port, token))
             self.seen["writes past their undo"] += 1
 
         released = self.released.get(token)
         if released is not None and sent_ns > released:
-            self.late[token] = (
+            self.late_writes[token] = (
                 f"{token!r} was released at {released}, and a write of it was sent at {sent_ns}"
             )
 
     def on_delete(self, peer: Socket, value: Any) -> None:
-        if self.forgets:  # a write within the restart grace is acknowledged, but is undone on purpose
+        if self.loses_data:  # a write within the restart grace is acknowledged, but is undone on purpose
             return
         for lease in self.leases:
             if lease.value == value and lease.held:
                 raise Violation(f"{lease} is valid, and a confirmed copy of its token is deleted")
 
-    def got(self, lease: Lease | None) -> None:
+    def record_grant(self, lease: Lease | None) -> None:
         """Record that a client has acquired the lock."""
         assert lease is not None
         self.seen["grants"] += 1
         if self.released.pop(lease.token, None) is not None:
-            self.handed_on.add(lease.token)
+            self.handed_off.add(lease.token)
         self.abandoned.add(lease.token)
-        self.late.pop(lease.token, None)
+        self.late_writes.pop(lease.token, None)
         self.leases.append(lease)
         self.digest.update(b"%d %b\n" % (self.world.now, lease.token))
-        self.look()
+        self.check_invariants()
 
     # ---- clients ----
 
@@ -137,28 +145,28 @@ class Play(Simulation):
         nodes = [
             Node("127.0.0.1", port, connect_timeout=100.0 + client) for port in sorted(self.world.servers)
         ]
-        grace = 2 * self.lease_ms / 1000 if self.forgets else None
-        options = {"engine": "pure", "node_timeout": LIMIT, "restart_grace": grace, **options}
+        grace = 2 * self.lease_ms / 1000 if self.loses_data else None
+        options = {"engine": "pure", "node_timeout": NODE_TIMEOUT, "restart_grace": grace, **options}
         options["confirm_release"] = self.confirms_release
-        if self.of == 1:
+        if self.node_count == 1:
             return Lock(nodes[0], NAME, self.lease_ms / 1000, **options)
         return RedLock(nodes, NAME, self.lease_ms / 1000, **options)
 
     async def use(self, client: int, number: int) -> None:
         """Acquire and release the lock repeatedly with random options; cancel some cycles at random."""
         rng = self.rng
-        own = 0
-        while not self.over:
+        token_number = 0
+        while not self.is_stopping:
             lock = self.lock(client, renew=rng.random() < self.renewed_share, sleep=rng.choice((0.05, 0.2)))
             wait = rng.choice((0.0, 0.02, self.lease_ms / 500))
             token = None
             if rng.random() < 0.2:  # an explicit token, which may be used again
-                token = f"{client} {number} {own}"
+                token = f"{client} {number} {token_number}"
                 if (
-                    token.encode() not in self.abandoned - self.handed_on
+                    token.encode() not in self.abandoned - self.handed_off
                 ):  # else it is the token of a cancelled holder
-                    own += 1
-                    token = f"{client} {number} {own}"
+                    token_number += 1
+                    token = f"{client} {number} {token_number}"
                 self.leases = [lease for lease in self.leases if lease.token != token.encode()]
             work = asyncio.ensure_future(self.cycle(lock, wait, token))
             if rng.random() < 0.25:
@@ -178,12 +186,15 @@ class Play(Simulation):
         except LockError:
             self.seen["unavailable"] += 1
             granted = False
-        for_releases = 0 if self.confirms_release else 2 * LIMIT  # it waits for one, and tries again
-        for_queue = LIMIT if self.was_asking_queue(begun, begun + int(wait * 1e9)) else 0  # one try follows
-        self.in_time(begun, wait + LIMIT + for_releases + for_queue, f"an acquire that waits for {wait} s")
+        for_releases = 0 if self.confirms_release else 2 * NODE_TIMEOUT  # awaits a release, then retries
+        # One more attempt follows the queue request.
+        for_queue = NODE_TIMEOUT if self.was_asking_queue(begun, begun + int(wait * 1e9)) else 0
+        self.check_duration(
+            begun, wait + NODE_TIMEOUT + for_releases + for_queue, f"an acquire that waits for {wait} s"
+        )
         if not granted:
             return
-        self.got(lock.lease)
+        self.record_grant(lock.lease)
         renewed = lock.lease is not None and lock.lease.renewed
         if rng.random() < 0.2:
             self.calls += 1
@@ -192,23 +203,23 @@ class Play(Simulation):
                 await lock.extend(self.lease_ms / 1000, replace_ttl=True)
             except LockError:
                 self.seen["not extended"] += 1
-            self.in_time(begun, 2 * LIMIT, "an extend")
-        if self.worst and not renewed:  # hold until the last instant
+            self.check_duration(begun, 2 * NODE_TIMEOUT, "an extend")
+        if self.is_worst_case and not renewed:  # hold until the last instant
             while lock.held:
                 await asyncio.sleep(max(1e-6, lock.left()))
         else:
             shortest, longest = self.renewed_holds if renewed else (0.0, 0.5)
             await asyncio.sleep(rng.uniform(shortest * self.lease_ms / 1000, longest * self.lease_ms / 1000))
-        self.let_go(lock)
+        self.record_release(lock)
         begun = world.now
         self.calls += 1
         try:
             await lock.release()
         except LockError:
             self.seen["not released"] += 1
-        self.in_time(begun, 2 * LIMIT, "a release")
+        self.check_duration(begun, 2 * NODE_TIMEOUT, "a release")
 
-    def let_go(self, lock: Lock) -> None:
+    def record_release(self, lock: Lock) -> None:
         """Record that the lock is about to be released."""
         if lock.lease is not None:
             self.released[lock.lease.token] = self.world.now
@@ -219,19 +230,19 @@ class Play(Simulation):
         deadline.
         """
         asked_ns = self.asked_queue_ns.pop(asyncio.current_task(), -1)
-        return asked_ns >= max(begun_ns, deadline_ns - int(LIMIT * 1e9))
+        return asked_ns >= max(begun_ns, deadline_ns - int(NODE_TIMEOUT * 1e9))
 
-    def in_time(self, begun_ns: int, limit: float, what: str) -> None:
+    def check_duration(self, begun_ns: int, limit: float, what: str) -> None:
         took = (self.world.now - begun_ns) / 1e9
         if took > limit + SLACK:
             raise Violation(f"{what} has taken {took:.4f} s, at most {limit + SLACK:.4f} s are allowed")
 
-    async def rival(self, client: int) -> None:
+    async def contender(self, client: int) -> None:
         """Try exactly when the key expires on the node that completes a free quorum."""
         lock = self.lock(client, blocking=False)
-        while not self.over:
+        while not self.is_stopping:
             ends = sorted(
-                server.ends_ns(NAME) if server.get(NAME) is not None else self.world.now
+                server.expiry_ns(NAME) if server.get(NAME) is not None else self.world.now
                 for server in self.world.servers.values()
             )
             await asyncio.sleep(max(0.0005, (ends[self.quorum - 1] - self.world.now) / 1e9))
@@ -241,8 +252,8 @@ class Play(Simulation):
             except LockError:
                 continue
             if granted:
-                self.got(lock.lease)
-                self.let_go(lock)
+                self.record_grant(lock.lease)
+                self.record_release(lock)
                 try:
                     await lock.release()
                 except LockError:
@@ -272,20 +283,20 @@ class Play(Simulation):
             for client in range(clients)
             for number in range(rng.randint(1, 2))
         ]
-        if self.worst:
-            tasks.append(asyncio.ensure_future(self.rival(clients)))
-        trouble = asyncio.ensure_future(self.trouble())
+        if self.is_worst_case:
+            tasks.append(asyncio.ensure_future(self.contender(clients)))
+        inject_faults = asyncio.ensure_future(self.inject_faults())
         done: set[asyncio.Future[None]] = set()
         while world.count < self.events and not done:
             done, _ = await asyncio.wait(
-                [*tasks, trouble], timeout=self.lease_ms / 2000, return_when=asyncio.FIRST_COMPLETED
+                [*tasks, inject_faults], timeout=self.lease_ms / 2000, return_when=asyncio.FIRST_COMPLETED
             )
-        for one in done:  # a task that ends has found a violation
-            one.result()
-        self.over = True
-        trouble.cancel()
+        for task in done:  # a task that ends has found a violation
+            task.result()
+        self.is_stopping = True
+        inject_faults.cancel()
         for server in world.servers.values():
-            self.heal(server)
+            self.restore_server(server)
         await asyncio.gather(*tasks)
         await self.finish(clients)
 
@@ -308,7 +319,7 @@ class Play(Simulation):
     async def finish(self, clients: int) -> None:
         """No faults remain: check that each client acquires the lock, and no key or connection is left."""
         world = self.world
-        age = 2 * self.lease_ms / 1000 + 1 if self.forgets else 0
+        age = 2 * self.lease_ms / 1000 + 1 if self.loses_data else 0
         for client in range(clients):
             lock, token = self.lock(client), None
             if client == 1:  # an earlier holder with the same token has left keys that are about to expire
@@ -317,36 +328,36 @@ class Play(Simulation):
                     Commands(server)(b"SET", NAME, token, b"NX", b"PX", b"10")
             if not await self.acquire_after_faults(lock, 2 * self.lease_ms / 1000 + age + 1, token):
                 raise Violation("nothing fails any more, and nobody gets the lock")
-            self.got(lock.lease)
+            self.record_grant(lock.lease)
             await asyncio.sleep(0.02)
-            self.look()
-            self.let_go(lock)
+            self.check_invariants()
+            self.record_release(lock)
             try:
                 await lock.release()
             except LockError as error:
                 raise Violation(f"nothing fails any more, and a release does: {error}") from error
-        await asyncio.sleep(2 * LIMIT)
+        await asyncio.sleep(2 * NODE_TIMEOUT)
         # A delete on a lost connection is repeated after a second, as `tests.simulation.recovery` checks.
-        undetected = {one.port for one in world.sockets.values() if one.is_lost}
+        undetected = {sock.port for sock in world.sockets.values() if sock.is_lost}
         stored = {
             (port, server.get(NAME)) for port, server in world.servers.items() if port not in undetected
         }
-        left = {token for _, token in stored - self.past_undo} - self.abandoned - {None}
+        left = {token for _, token in stored - self.writes_after_undo} - self.abandoned - {None}
         if left:
             raise Violation(f"what was released or never granted is left: {left}")
-        if self.late:
-            raise Violation(next(iter(self.late.values())))
+        if self.late_writes:
+            raise Violation(next(iter(self.late_writes.values())))
         commands = max(server.commands for server in world.servers.values())
         waited = len(self.tasks) * (world.now - self.begun_ns) / 1e9
-        if commands > MAX_COMMANDS * self.calls + MOST_IN_WAITING * waited:
+        if commands > MAX_COMMANDS * self.calls + MAX_WAITER_COMMANDS * waited:
             raise Violation(f"{self.calls} calls took {commands} commands on one node")
         self.seen["commands"] = commands
         self.seen["calls"] = self.calls
         await self.close()
 
 
-def play(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """Play one seed.
+def simulate_exclusion(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Run one seed.
 
     Args:
         seed: determines everything that happens.
@@ -356,19 +367,19 @@ def play(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
     Raises:
         Violation: a condition of this module does not hold.
     """
-    return Play(seed, events, mutant).result(seed, mutant)
+    return MutualExclusion(seed, events, mutant).result(seed, mutant)
 
 
-class Unconfirmed(Play):
-    """The same with ``confirm_release=False``."""
+class Unconfirmed(MutualExclusion):
+    """The same scenario with ``confirm_release=False``."""
 
     confirms_release = False
 
 
 @contextlib.contextmanager
-def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
-    """During the block, the thread that reads the replies to releases works in the time of the scene."""
-    state, world = unconfirmed._State(), scene.world
+def unconfirmed_releases(scenario: Simulation) -> Iterator[None]:
+    """During the block, run the reader of release replies in the scenario's virtual time."""
+    state, world = unconfirmed._State(), scenario.world
 
     def start() -> None:
         state.reader.is_running = True
@@ -376,7 +387,7 @@ def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
 
     def look_at_replies() -> None:
         unconfirmed._prune_answered(state)
-        scene.seen["lost, by a late reply"] += len(state.lost)
+        scenario.seen["lost, by a late reply"] += len(state.lost)
         state.lost.clear()
         if state.pending:
             start()
@@ -388,8 +399,8 @@ def unconfirmed_releases(scene: Simulation) -> Iterator[None]:
         yield
 
 
-def play_unconfirmed(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
-    """As `play`, with releases whose replies nobody waits for."""
-    scene = Unconfirmed(seed, events, mutant)
-    with unconfirmed_releases(scene):
-        return scene.result(seed, mutant)
+def simulate_unconfirmed(seed: int, events: int = 2000, mutant: str | None = None) -> Outcome:
+    """Like `simulate_exclusion`, but with unconfirmed releases."""
+    scenario = Unconfirmed(seed, events, mutant)
+    with unconfirmed_releases(scenario):
+        return scenario.result(seed, mutant)

@@ -10,32 +10,32 @@ if TYPE_CHECKING:
     from .sockets import Socket
     from .world import Server
 
-__all__ = ["NEVER_MS", "Commands", "Failure", "Reply", "packed"]
+__all__ = ["NEVER_MS", "Commands", "ErrorReply", "Reply", "encode_reply"]
 
 NEVER_MS: Final = 1 << 62
-"""The end of a key that does not expire."""
+"""The expiry time of a key without a TTL."""
 _EPOCH: Final = 1_700_000_000  # the queue's script tells a deadline from other numbers by its length
 _TYPES: Final = {type(None): "none", bytes: "string", dict: "hash", set: "set", list: "list"}
 
 
-class Failure(Exception):
+class ErrorReply(Exception):
     """An error reply."""
 
 
-Reply: TypeAlias = "bytes | int | str | Failure | list[Reply] | None"
-"""A str is a status."""
+Reply: TypeAlias = "bytes | int | str | ErrorReply | list[Reply] | None"
+"""A str is a status reply."""
 
 
-def packed(reply: Reply, is_new_protocol: bool) -> bytes:
-    """A reply as it is sent."""
+def encode_reply(reply: Reply, is_resp3: bool) -> bytes:
+    """Encode a reply in RESP."""
     if reply is None:
-        return b"_\r\n" if is_new_protocol else b"$-1\r\n"
+        return b"_\r\n" if is_resp3 else b"$-1\r\n"
     if isinstance(reply, bytes):
         return b"$%d\r\n%b\r\n" % (len(reply), reply)
     if isinstance(reply, int):
         return b":%d\r\n" % reply
     if isinstance(reply, list):
-        return b"*%d\r\n" % len(reply) + b"".join(packed(part, is_new_protocol) for part in reply)
+        return b"*%d\r\n" % len(reply) + b"".join(encode_reply(part, is_resp3) for part in reply)
     return f"{'+' if isinstance(reply, str) else '-'}{reply}\r\n".encode()
 
 
@@ -43,7 +43,7 @@ def _sum(value: bytes, amount: bytes) -> int:
     try:
         return int(value or 0) + int(amount)
     except ValueError:
-        raise Failure("ERR value is not an integer or out of range") from None
+        raise ErrorReply("ERR value is not an integer or out of range") from None
 
 
 class Commands:
@@ -55,10 +55,10 @@ class Commands:
     def knows(self, name: bytes) -> bool:
         return hasattr(self, f"do_{name.decode().lower()}")
 
-    def __call__(self, name: bytes, *words: bytes) -> Any:
+    def __call__(self, name: bytes, *arguments: bytes) -> Any:
         try:
-            return getattr(self, f"do_{name.decode().lower()}")(*words)
-        except Failure as failure:
+            return getattr(self, f"do_{name.decode().lower()}")(*arguments)
+        except ErrorReply as failure:
             return failure
 
     def _read(self, key: bytes) -> Any:
@@ -66,20 +66,20 @@ class Commands:
             self.server.track(self.peer, key)
         return self.server.get(key)
 
-    def _value(self, key: bytes, engine_kind: type) -> Any:
+    def _value(self, key: bytes, value_type: type) -> Any:
         """The value of a key of this type; an empty one if there is no such key."""
         value = self.server.get(key)
-        if value is not None and not isinstance(value, engine_kind):
-            raise Failure("WRONGTYPE Operation against a key holding the wrong kind of value")
-        return value or engine_kind()
+        if value is not None and not isinstance(value, value_type):
+            raise ErrorReply("WRONGTYPE Operation against a key holding the wrong kind of value")
+        return value or value_type()
 
     def _change(self, key: bytes, value: Any) -> None:
         """Write a value, and keep the time to live."""
         end_ms = NEVER_MS if self.server.get(key) is None else self.server.keys[key][1]
         self.server.store(self.peer, key, value, end_ms)
 
-    def _replace(self, key: bytes, value: Any, life_ms: int) -> None:
-        self.server.store(self.peer, key, value, self.server.clock_ms() + life_ms if life_ms else NEVER_MS)
+    def _replace(self, key: bytes, value: Any, ttl_ms: int) -> None:
+        self.server.store(self.peer, key, value, self.server.clock_ms() + ttl_ms if ttl_ms else NEVER_MS)
 
     # ---- any key ----
 
@@ -95,11 +95,11 @@ class Commands:
         end_ms = self.server.keys[key][1]
         return -1 if end_ms == NEVER_MS else end_ms - self.server.clock_ms()
 
-    def do_pexpire(self, key: bytes, life_ms: bytes) -> Reply:
+    def do_pexpire(self, key: bytes, ttl_ms: bytes) -> Reply:
         value = self.server.get(key)
         if isinstance(value, bytes):
             self.server.on_write(self.peer, value, self.sent_ns)
-        self._replace(key, value if int(life_ms) > 0 else None, int(life_ms))
+        self._replace(key, value if int(ttl_ms) > 0 else None, int(ttl_ms))
         return int(value is not None)
 
     def do_del(self, *keys: bytes) -> Reply:
@@ -113,8 +113,8 @@ class Commands:
         value = self.server.get(key)
         return None if value is None else pickle.dumps(value)
 
-    def do_restore(self, key: bytes, life_ms: bytes, dump: bytes, *options: bytes) -> Reply:
-        self._replace(key, pickle.loads(dump), int(life_ms))
+    def do_restore(self, key: bytes, ttl_ms: bytes, dump: bytes, *options: bytes) -> Reply:
+        self._replace(key, pickle.loads(dump), int(ttl_ms))
         return "OK"
 
     # ---- strings ----
@@ -127,11 +127,13 @@ class Commands:
 
     def do_set(self, key: bytes, value: bytes, *options: bytes) -> Reply:
         server, old = self.server, self.server.get(key)
-        options = tuple(word.upper() if word in (b"nx", b"px", b"keepttl") else word for word in options)
+        options = tuple(
+            argument.upper() if argument in (b"nx", b"px", b"keepttl") else argument for argument in options
+        )
         if b"NX" in options and old is not None:
-            return "OK" if server.grants_own and old == value else None
+            return "OK" if server.grants_same_token and old == value else None
         if b"IFEQ" in options and not server.native:
-            raise Failure("ERR syntax error")
+            raise ErrorReply("ERR syntax error")
         if b"IFEQ" in options and old != options[options.index(b"IFEQ") + 1]:
             return None
         server.on_write(self.peer, value, self.sent_ns)
@@ -143,7 +145,7 @@ class Commands:
 
     def do_delifeq(self, key: bytes, value: bytes) -> Reply:
         if not self.server.native:
-            raise Failure("ERR unknown command")
+            raise ErrorReply("ERR unknown command")
         return self.do_del(key) if self.server.get(key) == value else 0
 
     def do_append(self, key: bytes, more: bytes) -> Reply:
@@ -166,9 +168,9 @@ class Commands:
     def do_hget(self, key: bytes, field: bytes) -> Reply:
         return self._value(key, dict).get(field)
 
-    def do_hset(self, key: bytes, *words: bytes) -> Reply:
+    def do_hset(self, key: bytes, *arguments: bytes) -> Reply:
         old = self._value(key, dict)
-        new = old | dict(zip(words[::2], words[1::2], strict=True))
+        new = old | dict(zip(arguments[::2], arguments[1::2], strict=True))
         self._change(key, new)
         return len(new) - len(old)
 
@@ -191,7 +193,7 @@ class Commands:
         return list(self._value(key, dict))
 
     def do_hgetall(self, key: bytes) -> Reply:
-        return [word for pair in self._value(key, dict).items() for word in pair]
+        return [argument for pair in self._value(key, dict).items() for argument in pair]
 
     def do_hincrby(self, key: bytes, field: bytes, amount: bytes) -> Reply:
         number = _sum(self._value(key, dict).get(field, b""), amount)
@@ -239,14 +241,16 @@ class Commands:
         scores = self._value(key, dict)
         return sorted(scores, key=lambda member: (float(scores[member]), member))
 
-    def _between(self, key: bytes, least: bytes, most: bytes) -> list[bytes]:
+    def _between(self, key: bytes, min_score: bytes, max_score: bytes) -> list[bytes]:
         scores = self._value(key, dict)
-        return [member for member, score in scores.items() if float(least) <= float(score) <= float(most)]
+        return [
+            member for member, score in scores.items() if float(min_score) <= float(score) <= float(max_score)
+        ]
 
-    def do_zadd(self, key: bytes, *words: bytes) -> Reply:
-        options = list(takewhile((b"NX", b"XX", b"CH").__contains__, words))
+    def do_zadd(self, key: bytes, *arguments: bytes) -> Reply:
+        options = list(takewhile((b"NX", b"XX", b"CH").__contains__, arguments))
         old = self._value(key, dict)
-        pairs = words[len(options) :]
+        pairs = arguments[len(options) :]
         scores = {
             member: score
             for score, member in zip(pairs[::2], pairs[1::2], strict=True)
@@ -261,18 +265,18 @@ class Commands:
     do_zcard = do_hlen
 
     def do_bzpopmin(self, key: bytes, seconds: bytes) -> Reply:
-        """The server has done the waiting."""
+        """Pop without blocking: `Server` has already done the waiting."""
         for member in self._ranked(key)[:1]:
             score = self.do_zscore(key, member)
             self.do_zrem(key, member)
             return [key, member, score]
         return None
 
-    def do_zcount(self, key: bytes, least: bytes, most: bytes) -> Reply:
-        return len(self._between(key, least, most))
+    def do_zcount(self, key: bytes, min_score: bytes, max_score: bytes) -> Reply:
+        return len(self._between(key, min_score, max_score))
 
-    def do_zremrangebyscore(self, key: bytes, least: bytes, most: bytes) -> Reply:
-        members = self._between(key, least, most)
+    def do_zremrangebyscore(self, key: bytes, min_score: bytes, max_score: bytes) -> Reply:
+        members = self._between(key, min_score, max_score)
         for member in members:
             self.do_zrem(key, member)
         return len(members)
@@ -285,7 +289,7 @@ class Commands:
         members = self._ranked(key)[int(first) : int(last) + 1 or None]
         if b"WITHSCORES" not in options:
             return members
-        return [word for member in members for word in (member, self.do_zscore(key, member))]
+        return [argument for member in members for argument in (member, self.do_zscore(key, member))]
 
     # ---- without a key ----
 

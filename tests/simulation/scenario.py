@@ -1,4 +1,4 @@
-"""What all runs have in common: a seed that determines everything, and servers that fail."""
+"""The base of all scenarios: a seed that determines everything, and servers that fail."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 import redbolt.asyncio
 
-from .loop import inside
+from .loop import simulated_environment
 from .mutants import mutated
 from .world import MS, Server, Violation, World
 
-__all__ = ["FAULTS", "LIMIT", "Outcome", "Simulation"]
+__all__ = ["FAULTS", "NODE_TIMEOUT", "Outcome", "Simulation"]
 
-LIMIT = 0.05  # seconds: the node timeout
-LONGEST_DRAIN = 30  # seconds for which the library reads a connection that it has given up
+NODE_TIMEOUT = 0.05  # seconds
+MAX_DRAIN_TIME = 30  # seconds for which the library reads a connection that it has given up
 FAULTS = "pause", "crash", "cut", "slow", "reset", "silent loss", "forget", "full"
 
 
@@ -36,36 +36,36 @@ class Simulation:
 
     Attributes:
         events: how many events there are before the faults end.
-        worst: whether messages take no time, or nearly all of the node timeout.
-        forgets: whether nodes may lose their data.
-        over: whether the clients should stop.
+        is_worst_case: whether messages take no time, or nearly all of the node timeout.
+        loses_data: whether nodes may lose their data.
+        is_stopping: whether the clients should stop.
         seen: how often what has occurred.
     """
 
     lease_ms: int
-    forgets = False
+    loses_data = False
 
     def __init__(self, seed: int, events: int) -> None:
         self.rng = Random(seed)
         self.events = events
         self.world = World(self.rng)
-        self.worst = seed % 2 == 1
-        self.over = False
+        self.is_worst_case = seed % 2 == 1
+        self.is_stopping = False
         self.seen: Counter[str] = Counter()
         self.digest = hashlib.sha1(usedforsecurity=False)
 
     async def run(self) -> None:
-        """Play to the end. Raises `Violation` if a condition does not hold."""
+        """Run the scenario to its end. Raise `Violation` if an invariant is broken."""
         raise NotImplementedError
 
     def result(self, seed: int, mutant: str | None) -> Outcome:
-        """Run the scene in its world, while the library makes this mistake."""
-        with mutated(mutant), inside(self.world, seed) as loop:
+        """Run the scenario in its simulated world, with the mutant applied."""
+        with mutated(mutant), simulated_environment(self.world, seed) as loop:
             try:
                 loop.run_until_complete(self.run())
             except BaseException:
-                self.over, self.world.on_event = True, lambda: None
-                loop.set_exception_handler(lambda loop, context: None)  # others may have failed as well
+                self.is_stopping, self.world.on_event = True, lambda: None
+                loop.set_exception_handler(lambda loop, context: None)  # other tasks may have failed too
                 tasks = asyncio.all_tasks(loop)
                 for task in tasks:
                     task.cancel()
@@ -75,75 +75,75 @@ class Simulation:
         return Outcome(self.world.count, self.seen["grants"], self.digest.hexdigest(), self.seen)
 
     async def close(self) -> None:
-        """Close the library, and check that its connections end. It waits longer for the replies on one that
-        was lost in silence.
+        """Close the library, and check that its connections end. The library waits longer for the replies on
+        a silently dropped connection.
         """
         await redbolt.asyncio.close()
         redbolt.close()
         await asyncio.sleep(3)
-        if all(one.is_lost for one in self.world.sockets.values()):
-            await asyncio.sleep(LONGEST_DRAIN)
+        if all(sock.is_lost for sock in self.world.sockets.values()):
+            await asyncio.sleep(MAX_DRAIN_TIME)
         if self.world.sockets:
             raise Violation(f"{len(self.world.sockets)} connections are left")
 
     # ---- faults ----
 
-    def calm(self, server: Server) -> None:
+    def set_normal_latency(self, server: Server) -> None:
         """Messages take 0.05 to 0.3 ms; in a worst-case run they take no time."""
-        if self.worst:
+        if self.is_worst_case:
             server.up_ns = server.down_ns = lambda: 0
         else:
             server.up_ns = server.down_ns = lambda: int(self.rng.uniform(0.05, 0.3) * MS)
 
-    def slow(self, server: Server) -> None:
+    def set_high_latency(self, server: Server) -> None:
         """Messages take longer, sometimes longer than the node timeout. In a worst-case run replies take
         nearly all of it.
         """
-        if self.worst:
-            server.up_ns, server.down_ns = (lambda: 0), (lambda: int(LIMIT * 1e9) - MS)
+        if self.is_worst_case:
+            server.up_ns, server.down_ns = (lambda: 0), (lambda: int(NODE_TIMEOUT * 1e9) - MS)
         else:
-            most = self.rng.choice((5, 30, 80))
-            server.up_ns = lambda: int(self.rng.uniform(0, most) * MS)
-            server.down_ns = lambda: int(self.rng.uniform(0, most) * MS)
+            max_ms = self.rng.choice((5, 30, 80))
+            server.up_ns = lambda: int(self.rng.uniform(0, max_ms) * MS)
+            server.down_ns = lambda: int(self.rng.uniform(0, max_ms) * MS)
 
-    async def trouble(self) -> None:
+    async def inject_faults(self) -> None:
         """Cause one fault after another, some of them at the same time."""
         rng, servers = self.rng, list(self.world.servers.values())
-        while not self.over:
+        while not self.is_stopping:
             await asyncio.sleep(rng.uniform(0, self.lease_ms / 1000))
             server = rng.choice(servers)
-            what = rng.choice(FAULTS)
-            if what == "forget" and not self.forgets:
+            fault = rng.choice(FAULTS)
+            if fault == "forget" and not self.loses_data:
                 continue
-            self.cause(what, server)
+            self.inject_fault(fault, server)
             if rng.random() < 0.7:
                 await asyncio.sleep(rng.uniform(0, self.lease_ms / 2000))
-                self.heal(rng.choice(servers))
-                self.heal(server)
+                self.restore_server(rng.choice(servers))
+                self.restore_server(server)
 
-    def cause(self, what: str, server: Server) -> None:
-        """Begin one of the `FAULTS`. `heal` ends those that last."""
-        self.seen[what] += 1
-        if what == "pause" and server.up:
+    def inject_fault(self, fault: str, server: Server) -> None:
+        """Begin one of the `FAULTS`. `restore_server` ends those that last."""
+        self.seen[fault] += 1
+        if fault == "pause" and server.up:
             server.pause()
-        elif what == "cut":
-            server.cut = True
-        elif what == "full":
+        elif fault == "cut":
+            server.is_partitioned = True
+        elif fault == "full":
             server.is_full = True
-        elif what == "slow":
-            self.slow(server)
-        elif what == "reset":
+        elif fault == "slow":
+            self.set_high_latency(server)
+        elif fault == "reset":
             server.reset_connections()
-        elif what == "silent loss":
+        elif fault == "silent loss":
             server.lose_connections()
         elif server.up:
-            server.crash(what == "forget")
+            server.crash(fault == "forget")
 
-    def heal(self, server: Server) -> None:
+    def restore_server(self, server: Server) -> None:
         if not server.up:
             server.start()
         if server.paused:
             server.resume()
         server.is_full = False
-        server.mend()
-        self.calm(server)
+        server.end_partition()
+        self.set_normal_latency(server)
