@@ -1,6 +1,7 @@
-"""The calls of the table, all with default options. To add one, write a subclass of `Call` for `CALLS`.
+"""The calls that the recovery tests make, all with default options. To add one, subclass `Call` and list the
+subclass in `CALLS`.
 
-Each is written once, as a coroutine. For threads it never suspends, and `finish` runs it.
+Each is written once, as a coroutine. For threads it never suspends, and `run_sync` runs it.
 """
 
 import asyncio
@@ -19,7 +20,7 @@ LEASE = 30  # seconds, by default
 SOCKET_TIMEOUT = 5  # seconds, redis-py's default
 
 
-def finish(coroutine):
+def run_sync(coroutine):
     """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)
@@ -28,7 +29,7 @@ def finish(coroutine):
     raise RuntimeError("a call for threads has suspended")
 
 
-async def result(value):
+async def maybe_await(value):
     return await value if inspect.isawaitable(value) else value
 
 
@@ -43,52 +44,52 @@ async def entered(manager):
             yield value
 
 
-def waiting(wait):
+def wait_options(wait):
     return {"blocking_timeout": wait} if wait else {"blocking": False}
 
 
 class Call:
-    """Takes something that only one caller may have, and gives it back.
+    """Acquires and releases a resource that only one caller may hold.
 
     Attributes:
-        sites: the kinds of site on which it works.
-        rival: the call of the watcher; None for the same one.
-        requests: how many times T it may need to enter, beyond its waiting time.
-        can_wait: whether it can wait for another holder.
-        is_renewed: whether it has a lease that is renewed.
-        repeats_release: whether the program may repeat a release that has failed.
-        finishes_release: whether redbolt carries out a release that has failed.
-        window: the seconds after which it is free by itself, if there is no release.
+        deployments: the kinds of deployment that support the call.
+        contender: the watcher's call; None for the same call.
+        requests: how many node timeouts an acquire may take, beyond its waiting time.
+        can_wait: whether the call can wait for another holder.
+        is_renewed: whether the call has a renewed lease.
+        repeats_release: whether the program may retry a failed release.
+        finishes_release: whether redbolt completes a failed release in the background.
+        window: the seconds after which the resource becomes free without a release.
     """
 
-    sites = ONE_PRIMARY
-    rival = None
+    deployments = ONE_PRIMARY
+    contender = None
     requests = 1
     can_wait = is_renewed = repeats_release = finishes_release = True
     window = None
 
-    def __init__(self, urls, has_tasks):
-        self.urls, self.url, self.has_tasks = urls, urls[0], has_tasks
-        self.api = importlib.import_module("redbolt.asyncio") if has_tasks else redbolt
+    def __init__(self, urls, is_async):
+        self.urls, self.url, self.is_async = urls, urls[0], is_async
+        self.api = importlib.import_module("redbolt.asyncio") if is_async else redbolt
 
     @classmethod
-    def time_to_enter(cls, wait, node_timeout):
-        """The deadline by the guarantees. A wait may end with one more request."""
+    def max_acquire_time(cls, wait, node_timeout):
+        """The guaranteed maximum duration of an acquire. A wait may end with one more request."""
         return wait + (cls.requests + bool(wait)) * node_timeout
 
     @classmethod
-    def time_to_leave(cls, node_timeout):
+    def max_release_time(cls, node_timeout):
         return node_timeout
 
     async def use(self, name, wait, block):
         """Await ``block(lock)`` as the holder, unless the name is still taken after ``wait`` seconds."""
         lock = self.lock(name)
-        if await result(lock.acquire(**waiting(wait))):
+        if await maybe_await(lock.acquire(**wait_options(wait))):
             await block(lock)
             await block.release(lock.release)
 
     async def sleep(self, seconds):
-        await result((asyncio if self.has_tasks else time).sleep(seconds))
+        await maybe_await((asyncio if self.is_async else time).sleep(seconds))
 
     def own_connections(self):
         """How many connections the application's client has open."""
@@ -121,7 +122,7 @@ class WriteLock(Call):
 
 
 class ReadLock(Call):
-    rival = "WriteLock"
+    contender = "WriteLock"
 
     def lock(self, name):
         return self.api.ReadWriteLock(self.url, name).read
@@ -139,12 +140,12 @@ class MultiLock(Call):
         return self.api.MultiLock(self.api.Lock(self.url, name), self.api.Lock(self.url, f"{name}:second"))
 
     @classmethod
-    def time_to_leave(cls, node_timeout):
+    def max_release_time(cls, node_timeout):
         return 2 * node_timeout
 
 
 class RedLock(Call):
-    sites = ("quorum",)
+    deployments = ("quorum",)
 
     def lock(self, name):
         return self.api.RedLock(self.urls, name)
@@ -156,37 +157,37 @@ class ReentrantRedLock(RedLock):
 
 
 class PlainSemaphore(Call):
-    """Its permits have no holder, so nobody can tell whether a release that failed must be repeated."""
+    """The permits have no owner, so a caller cannot tell whether to retry a failed release."""
 
     requests = 2
     is_renewed = repeats_release = finishes_release = False
 
     async def use(self, name, wait, block):
         semaphore = self.api.PlainSemaphore(self.url, name)
-        await result(semaphore.set_permits(1))
-        if await result(semaphore.acquire(**waiting(wait))):
+        await maybe_await(semaphore.set_permits(1))
+        if await maybe_await(semaphore.acquire(**wait_options(wait))):
             await block(None)
-            await result(semaphore.release())
+            await maybe_await(semaphore.release())
 
 
 class WithBlock(Call):
-    rival = "Lock"
+    contender = "Lock"
     repeats_release = False
 
     async def use(self, name, wait, block):
         with suppress(redbolt.LockTimeout):
-            async with entered(self.api.Lock(self.url, name, **waiting(wait))) as lock:
+            async with entered(self.api.Lock(self.url, name, **wait_options(wait))) as lock:
                 await block(lock)
 
 
 class Resume(WithBlock):
-    sites = ("redis", "sentinel", "cluster")
+    deployments = ("redis", "sentinel", "cluster")
     requests = 4  # a `Locker` tries three times
 
     async def use(self, name, wait, block):
         is_quorum = len(self.urls) > 1
         servers = self.urls if is_quorum else self.url
-        token = await result(self.api.Locker(servers).acquire(name, blocking_timeout=wait or None))
+        token = await maybe_await(self.api.Locker(servers).acquire(name, blocking_timeout=wait or None))
         if token is not None:
             lock = (self.api.RedLock if is_quorum else self.api.Lock)(servers, name)
             async with entered(lock.resume(token)):
@@ -194,34 +195,34 @@ class Resume(WithBlock):
 
 
 class ResumeRedLock(Resume):
-    sites = ("quorum",)
-    rival = "RedLock"
+    deployments = ("quorum",)
+    contender = "RedLock"
 
 
 class Transaction(WithBlock):
     @classmethod
-    def time_to_leave(cls, node_timeout):
-        return 10 + 2 * node_timeout  # it keeps asking for the outcome of its commit
+    def max_release_time(cls, node_timeout):
+        return 10 + 2 * node_timeout  # a transaction keeps querying the outcome of its commit
 
     async def use(self, name, wait, block):
         lock, key = self.api.Lock(self.url, name), f"{name}:count"
         with suppress(redbolt.LockTimeout):
-            async with entered(lock.transaction(key, **waiting(wait))) as transaction:
+            async with entered(lock.transaction(key, **wait_options(wait))) as transaction:
                 transaction[key] = int(transaction.get(key, 0)) + 1
                 await block(lock)
 
 
 class Once(WithBlock):
-    """It waits for the servers for one lease, both before and after the job."""
+    """`once` waits for the servers for one lease length, both before and after the job."""
 
     can_wait = False
 
     @classmethod
-    def time_to_enter(cls, wait, node_timeout):
+    def max_acquire_time(cls, wait, node_timeout):
         return LEASE + 2 * node_timeout
 
     @classmethod
-    def time_to_leave(cls, node_timeout):
+    def max_release_time(cls, node_timeout):
         return LEASE + 2 * node_timeout
 
     async def use(self, name, wait, block):
@@ -229,30 +230,30 @@ class Once(WithBlock):
             await block(None)
 
         def job():
-            finish(block(None))
+            run_sync(block(None))
 
         template = name.replace("{", "{{").replace("}", "}}")
-        await result(redbolt.once(self.url, template, "1h")(task if self.has_tasks else job)())
+        await maybe_await(redbolt.once(self.url, template, "1h")(task if self.is_async else job)())
 
 
 class Stock(Call):
-    """Reserves the only piece of an article. After a release that has failed, the reservation stays."""
+    """Reserves the only unit of an item. After a failed release, the reservation stays."""
 
     can_wait = is_renewed = finishes_release = False
 
     @classmethod
-    def time_to_enter(cls, wait, node_timeout):
-        return 2 * cls.time_to_leave(node_timeout)
+    def max_acquire_time(cls, wait, node_timeout):
+        return 2 * cls.max_release_time(node_timeout)
 
     @classmethod
-    def time_to_leave(cls, node_timeout):
-        return 10 + 2 * node_timeout  # it keeps asking for the outcome
+    def max_release_time(cls, node_timeout):
+        return 10 + 2 * node_timeout  # a `Stock` keeps querying the outcome
 
     async def use(self, name, wait, block):
         stock, order = self.api.Stock(self.url, prefix="{shop}:stock:"), os.urandom(8).hex()
-        await result(stock.add({name: 1}, id=f"delivery:{name}"))
+        await maybe_await(stock.add({name: 1}, id=f"delivery:{name}"))
         with suppress(redbolt.OutOfStock):
-            await result(stock.reserve({name: 1}, id=order))
+            await maybe_await(stock.reserve({name: 1}, id=order))
             await block(None)
             await block.release(lambda: stock.release(order))
 
@@ -263,31 +264,31 @@ class RateLimiter(Call):
 
     async def use(self, name, wait, block):
         limiter = self.api.RateLimiter(self.url, name, f"1/{self.window}s")
-        if await result(limiter.acquire(**waiting(wait))):
+        if await maybe_await(limiter.acquire(**wait_options(wait))):
             await block(None)
 
 
 class RedisPy(Call):
-    """The lock of redis-py, which is not renewed. It is the rival of the calls after `install()`."""
+    """The lock of redis-py, which is not renewed. It is the contender for the calls after `install()`."""
 
     is_renewed = False
-    # As a watcher, it must not wait for long at a primary that has fallen silent.
+    # The watcher must not wait long for an unresponsive primary.
     group_options = MappingProxyType({"socket_timeout": 0.4, "socket_connect_timeout": 0.4})
 
     @functools.cached_property
     def client(self):
-        module = importlib.import_module("redis.asyncio" if self.has_tasks else "redis")
+        module = importlib.import_module("redis.asyncio" if self.is_async else "redis")
         scheme, _, rest = self.url.partition("://")
-        login, _, rest = rest.rpartition("@")
+        credentials, _, rest = rest.rpartition("@")
         hosts, _, service = rest.partition("/")
-        addresses = [(host, int(port)) for host, port in (one.split(":") for one in hosts.split(","))]
+        addresses = [(host, int(port)) for host, port in (address.split(":") for address in hosts.split(","))]
         if scheme == "sentinel":
             return module.Sentinel(addresses).master_for(service, **self.group_options)
         if scheme == "cluster":
-            seeds = [module.cluster.ClusterNode(*one) for one in addresses]
+            seeds = [module.cluster.ClusterNode(*address) for address in addresses]
             return module.RedisCluster(startup_nodes=seeds, **self.group_options)
         host, port = addresses[0]
-        username, _, password = login.partition(":")
+        username, _, password = credentials.partition(":")
         return module.Redis(host=host, port=port, username=username or None, password=password or None)
 
     def lock(self, name):
@@ -295,22 +296,22 @@ class RedisPy(Call):
 
 
 class Installed(RedisPy):
-    """A call has the timeouts and the retries of its client, which go on while the fault lasts."""
+    """redis-py's lock after `install()`. It uses its client's timeouts, and retries while the fault lasts."""
 
-    rival = "RedisPy"
+    contender = "RedisPy"
     group_options = MappingProxyType({})
-    repeats_release = False  # not before redis-py 8.2
+    repeats_release = False  # redis-py supports this only from 8.2
 
-    def __init__(self, urls, has_tasks):
-        super().__init__(urls, has_tasks)
+    def __init__(self, urls, is_async):
+        super().__init__(urls, is_async)
         importlib.import_module("redbolt.compat").install()
 
     @classmethod
-    def time_to_enter(cls, wait, node_timeout):
+    def max_acquire_time(cls, wait, node_timeout):
         return wait + SOCKET_TIMEOUT
 
     @classmethod
-    def time_to_leave(cls, node_timeout):
+    def max_release_time(cls, node_timeout):
         return SOCKET_TIMEOUT
 
     def own_connections(self):
@@ -326,13 +327,13 @@ class InstalledWithTimeout(Installed):
 class InstalledWithToken(InstalledWithTimeout):
     async def use(self, name, wait, block):
         lock = self.lock(name)
-        if await result(lock.acquire(token=os.urandom(8).hex(), **waiting(wait))):
+        if await maybe_await(lock.acquire(token=os.urandom(8).hex(), **wait_options(wait))):
             await block(lock)
-            await result(lock.release())
+            await maybe_await(lock.release())
 
 
 class SqlLock(Call):
-    sites = ("postgresql", "mariadb")
+    deployments = ("postgresql", "mariadb")
 
     @functools.cached_property
     def sql(self):
@@ -343,22 +344,22 @@ class SqlLock(Call):
 
 
 class SqlReentrantLock(SqlLock):
-    sites = ("postgresql",)
+    deployments = ("postgresql",)
 
     def lock(self, name):
         return self.sql.ReentrantLock(self.url, name)
 
 
 class SqlMultiLock(MultiLock, SqlLock):
-    sites = ("postgresql",)
+    deployments = ("postgresql",)
 
     def lock(self, name):
         return self.sql.MultiLock(self.sql.Lock(self.url, name), self.sql.Lock(self.url, f"{name}:second"))
 
 
 class SqlOnce(Once):
-    sites = ("postgresql",)
-    rival = "SqlLock"
+    deployments = ("postgresql",)
+    contender = "SqlLock"
 
 
 CALLS = {
@@ -371,4 +372,4 @@ CALLS = {
         *(SqlLock, SqlReentrantLock, SqlMultiLock, SqlOnce),
     )
 }
-RIVALS = {**CALLS, "RedisPy": RedisPy}
+CONTENDER_CALLS = {**CALLS, "RedisPy": RedisPy}

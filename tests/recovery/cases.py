@@ -1,7 +1,9 @@
-"""The table of recovery: which combinations make sense, and a choice in which each pair of values occurs.
+"""The recovery test matrix: the valid combinations, and a selection that covers each pair of values.
 
-A case is a fault (`faults.py`) on a site (`sites.py`), a call (`calls.py`), the moment at which the fault
-strikes (`moments.py`), an engine, and a way to run callers. `trial.py` runs it, and `rules.py` judges it.
+A case is a fault (`faults.py`) on a deployment (`deployments.py`), a call (`calls.py`), the moment at which
+the
+fault is injected (`moments.py`), an engine, and a concurrency model. `case_run.py` runs the case, and
+`rules.py` checks the result.
 """
 
 import fnmatch
@@ -18,11 +20,11 @@ ACQUIRES = ("nonblocking", "blocking")
 AFTERWARDS = ("busy", "idle")
 ENGINES = ("native", "pure")
 GREENLETS = ("gevent", "eventlet")
-WAYS = ("threads", "tasks", *GREENLETS)
+CONCURRENCY_MODELS = ("threads", "tasks", *GREENLETS)
 
 
 class Case(NamedTuple):
-    """One row of the table.
+    """One combination of the matrix.
 
     Attributes:
         acquire: how the process asks for free locks, in a burst and after the moment.
@@ -30,23 +32,23 @@ class Case(NamedTuple):
     """
 
     fault: str
-    site: str
+    deployment: str
     call: str
     moment: str
     acquire: str
     afterwards: str
     engine: str
-    way: str
+    concurrency: str
 
     def __str__(self):
         return "-".join(self)
 
 
-def named(*names):
+def parse_cases(*names):
     return [Case(*name.split("-")) for name in names]
 
 
-SAMPLE = named(
+SAMPLE = parse_cases(
     "harmless_dns_to_replica-redis-Lock-holds-nonblocking-busy-native-threads",
     "name_moves-redis-Lock-holds-nonblocking-busy-native-threads",
     "silence-redis-WithBlock-releases-nonblocking-idle-native-threads",
@@ -59,9 +61,9 @@ SAMPLE = named(
     "restart-postgresql-SqlLock-releases-blocking-idle-pure-eventlet",
     "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-pure-threads",
 )
-"""The cases of the gate."""
+"""The cases that the CI checks run."""
 
-ALWAYS = named(
+EXTRA_CASES = parse_cases(
     "harmless_dns_to_replica-redis-Lock-holds-nonblocking-busy-pure-threads",
     "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-native-threads",
     "name_moves_dead-redis-Lock-forks-nonblocking-idle-pure-threads",
@@ -72,13 +74,13 @@ ALWAYS = named(
     "cluster_failover_silent-cluster-Lock-holds-blocking-busy-pure-threads",
     "cluster_failover-cluster-Lock-releases-nonblocking-idle-native-threads",
 )
-"""Further cases in which a fault needs more than two values to show."""
+"""Cases for bugs that need a combination of more than two values."""
 
 
-def why_not(case):
-    """The reason for which the table lacks this combination; None if it has it."""
+def exclusion_reason(case):
+    """Return why the matrix excludes this combination, or None if it is included."""
     call, fault = CALLS[case.call], FAULTS[case.fault]
-    if case.engine == "native" and case.way in GREENLETS:
+    if case.engine == "native" and case.concurrency in GREENLETS:
         return "greenlets always use the pure engine"
     if not call.can_wait and (case.moment.startswith("waits") or case.acquire == "blocking"):
         return "the call does not wait for a holder"
@@ -86,57 +88,72 @@ def why_not(case):
         return "a limiter is neither held nor released, and refuses at once if a wait would be in vain"
     if case.moment == "repeats_release" and not call.repeats_release:
         return "the release cannot be repeated"
-    if case.moment == "awaits_reply" and case.site not in ROUTED:
+    if case.moment == "awaits_reply" and case.deployment not in ROUTED:
         return "the servers announce their own addresses, so no route can withhold a reply"
     if case.moment == "awaits_reply" and issubclass(call, Once):
         return "the end of a job takes several requests"
-    if case.moment == "waits_at_door" and (case.call not in ("Lock", "Transaction") or case.way == "tasks"):
+    if case.moment == "waits_at_door" and (
+        case.call not in ("Lock", "Transaction") or case.concurrency == "tasks"
+    ):
         return "only a thread makes an attempt ahead, for a Lock and its transactions"
-    if case.moment == "waits_at_door" and (case.site != "redis" or fault.spares_connections):
+    if case.moment == "waits_at_door" and (case.deployment != "redis" or fault.keeps_connections):
         return "no route can withhold the reply, or the fault does not touch it"
-    if case.moment == "forks" and (case.way != "threads" or fault.spares_connections):
+    if case.moment == "forks" and (case.concurrency != "threads" or fault.keeps_connections):
         return "the child has no event loop, or never had a connection to be spared"
-    is_renewed_on_database = case.site in DATABASES and case.moment == "holds"
-    if is_renewed_on_database and fault.spares_connections and case.way in GREENLETS:
+    is_renewed_on_database = case.deployment in DATABASES and case.moment == "holds"
+    if is_renewed_on_database and fault.keeps_connections and case.concurrency in GREENLETS:
         return "greenlets need a second connection to a database for renewals, as docs/sql.md says"
-    return _why_not_harmless(case, call, fault) if fault.is_harmless else None
+    return _harmless_exclusion_reason(case, call, fault) if fault.is_harmless else None
 
 
-def _why_not_harmless(case, call, event):
+def _harmless_exclusion_reason(case, call, event):
     if case.moment not in event.moments or case.afterwards == "idle":
         return "no call would meet the event"
     if case.moment == "holds" and not call.is_renewed:
         return "there is no renewal"
-    if case.moment == "burst" and case.way == "tasks":
+    if case.moment == "burst" and case.concurrency == "tasks":
         return "tasks share one connection"
-    if case.site in DATABASES and case.moment != "holds" and event is not IdleClose:
+    if case.deployment in DATABASES and case.moment != "holds" and event is not IdleClose:
         return "only renewals open an additional connection to a database"
-    if issubclass(event, SlowNameServer) and case.way == "eventlet":
+    if issubclass(event, SlowNameServer) and case.concurrency == "eventlet":
         return "without eventlet's own resolver, a lookup blocks all greenlets"
     return None
 
 
-def _variants(fault, site, call):
-    rests = itertools.product(MOMENTS, ACQUIRES, AFTERWARDS, ENGINES, WAYS)
-    return [case for rest in rests if why_not(case := Case(fault, site, call, *rest)) is None]
+def _variants(fault, deployment, call):
+    combinations = itertools.product(MOMENTS, ACQUIRES, AFTERWARDS, ENGINES, CONCURRENCY_MODELS)
+    return [
+        case
+        for rest in combinations
+        if exclusion_reason(case := Case(fault, deployment, call, *rest)) is None
+    ]
 
 
 def _rows():
     for (fault_name, fault), (call_name, call) in itertools.product(FAULTS.items(), CALLS.items()):
-        yield from ((fault_name, site, call_name) for site in call.sites if site in fault.sites)
+        yield from (
+            (fault_name, deployment, call_name)
+            for deployment in call.deployments
+            if deployment in fault.deployments
+        )
 
 
 def matching(patterns):
-    """All cases whose names match one of these patterns of the shell."""
+    """All cases whose names match one of these glob patterns."""
     wanted = re.compile("|".join(map(fnmatch.translate, patterns)))
     return [case for row in _rows() for case in _variants(*row) if wanted.match(str(case))]
 
 
 def _pairs(case):
-    """What a case covers. To save time, each call meets some harmless event instead of all."""
+    """The value pairs that a case covers. To save time, each call gets one harmless event instead of all."""
     if FAULTS[case.fault].is_harmless:
-        path = "sql" if case.site in DATABASES else case.engine
-        return {(case.fault, case.moment, path), (case.fault, case.site), (case.fault, case.way), case.call}
+        path = "sql" if case.deployment in DATABASES else case.engine
+        return {
+            (case.fault, case.moment, path),
+            (case.fault, case.deployment),
+            (case.fault, case.concurrency),
+            case.call,
+        }
     return set(itertools.combinations(enumerate(case), 2))
 
 
@@ -146,7 +163,7 @@ def _hash(value):
 
 def pairwise():
     """The fixed cases, and for each fault and call the variants that add most pairs, until all occur."""
-    chosen = SAMPLE + ALWAYS
+    chosen = SAMPLE + EXTRA_CASES
     covered = set().union(*map(_pairs, chosen))
     rows = [sorted(_variants(*row), key=_hash) for row in sorted(_rows(), key=_hash)]
     while rows:

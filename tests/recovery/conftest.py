@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from tests.recovery import cases
-from tests.recovery.trial import Trial
+from tests.recovery.case_run import CaseRun
 
 
 def pytest_addoption(parser):
@@ -16,9 +16,9 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Choosing the pairwise cases takes seconds, which each process of the gate would waste."""
+    """Skip the full matrix in the CI checks, where each process would spend seconds choosing its cases."""
     is_in_gate = (config.option.quick or config.option.gate) and not config.option.long
-    return True if is_in_gate and collection_path.name == "test_table.py" else None
+    return True if is_in_gate and collection_path.name == "test_recovery_matrix.py" else None
 
 
 def pytest_generate_tests(metafunc):
@@ -28,8 +28,8 @@ def pytest_generate_tests(metafunc):
 
 
 @pytest.fixture(scope="module")
-def trial_of(request, tmp_path_factory):
-    """A function that returns the finished trial of a case. If it is asked again, it runs the case alone.
+def run_case(request, tmp_path_factory):
+    """A function that returns the finished run of a case. A second call reruns the case alone.
 
     The test's module says how much slack its cases get, and how many run at once.
     """
@@ -37,9 +37,11 @@ def trial_of(request, tmp_path_factory):
     python = config.getoption("python", None) or sys.executable
 
     def start(case):
-        return threads.submit(Trial(case, python, tmp_path_factory.mktemp("trial"), module.SLACK_SECONDS).run)
+        return threads.submit(
+            CaseRun(case, python, tmp_path_factory.mktemp("trial"), module.SLACK_SECONDS).run
+        )
 
-    def trial_of(case):
+    def run_case(case):
         if case not in started:
             wait(started.values())
             started[case] = start(case)
@@ -47,10 +49,10 @@ def trial_of(request, tmp_path_factory):
 
     selected = [item for item in request.session.items if item.path == request.path]
     if hasattr(config, "workerinput") and config.option.dist != "loadfile":
-        selected = []  # other workers get some of them
-    threads = ThreadPoolExecutor(config.getoption("at_once", None) or module.AT_ONCE)
+        selected = []  # other workers run some of the cases
+    threads = ThreadPoolExecutor(config.getoption("at_once", None) or module.PARALLEL_CASES)
     started = {item.callspec.params["case"]: start(item.callspec.params["case"]) for item in selected}
-    yield trial_of
+    yield run_case
     threads.shutdown(cancel_futures=True)
 
 
@@ -61,4 +63,4 @@ def _engines_loaded():
 
 @pytest.fixture
 def _isolate_test():
-    """The cases run at the same time, so each would count the threads of the others."""
+    """Disable the leak check: the cases run concurrently, so each would count the others' threads."""

@@ -1,6 +1,6 @@
 """Faults and harmless events. To add one, subclass `Fault` or `HarmlessEvent`, and name it in `FAULTS`."""
 
-from tests.recovery.sites import NEW_ADDRESS, OLD_ADDRESS, replicate
+from tests.recovery.deployments import NEW_ADDRESS, OLD_ADDRESS, wait_for_replica
 from tests.support.clients import eventually
 
 REDIS = ("redis", "quorum")
@@ -10,27 +10,27 @@ WITH_STANDBY = (*REDIS, "postgresql")
 
 
 class Fault:
-    """What happens to a site. When `end` returns, the server can be reached.
+    """A fault of a deployment. When `end` returns, the server is reachable.
 
     Attributes:
-        sites: the kinds of site that it can strike.
+        deployments: the kinds of deployment that the fault applies to.
         seconds: the time between `begin` and `end`.
         is_silent: whether connections are lost without a sign, so that only a timeout can reveal it.
-        spares_connections: whether it only keeps new connections out. It then lasts until the moment ends it.
-        room: how many more connections a full server admits.
+        keeps_connections: whether it only keeps new connections out. It then lasts until the moment ends it.
+        free_slots: how many more connections a full server admits.
         old_routes: the routes to the addresses that the host name no longer stands for.
         premature_routes: the routes to addresses that DNS announces while the old server is healthy.
         is_harmless: whether callers must not notice it at all.
     """
 
-    sites = ROUTED
+    deployments = ROUTED
     seconds = 0.0
-    is_harmless = is_silent = spares_connections = False
-    room = 0
+    is_harmless = is_silent = keeps_connections = False
+    free_slots = 0
     old_routes = premature_routes = ()
 
-    def __init__(self, site):
-        self.site = site
+    def __init__(self, deployment):
+        self.deployment = deployment
 
     def prepare(self):
         """Change the site before the processes start."""
@@ -39,56 +39,56 @@ class Fault:
         raise NotImplementedError
 
     def end(self):
-        """Most faults leave only their damage behind."""
+        """End the fault. Most faults are instantaneous, and need no action here."""
 
 
 class Reset(Fault):
     def begin(self):
-        for route in self.site.routes:
+        for route in self.deployment.routes:
             route.reset()
 
 
-class Silence(Fault):
+class SilentDrop(Fault):
     """A firewall forgets all connections. New ones work."""
 
     is_silent = True
 
     def begin(self):
-        for route in self.site.routes:
-            route.lose()
+        for route in self.deployment.routes:
+            route.drop_silently()
 
 
 class Restart(Fault):
     seconds = 1.5
 
     def begin(self):
-        self.site.kill()
+        self.deployment.kill()
 
     def end(self):
-        self.site.start_again()
+        self.deployment.restart()
 
 
 class Stall(Fault):
     seconds = 4.0
 
     def begin(self):
-        self.site.pause()
+        self.deployment.pause()
 
     def end(self):
-        self.site.resume()
+        self.deployment.resume()
 
 
 class SentinelFailover(Fault):
     """The primary dies. The fault ends when all servers agree on its successor."""
 
-    sites = ("sentinel",)
+    deployments = ("sentinel",)
 
     def begin(self):
-        replicate(self.site.primary)
-        self.site.primary.kill()
+        wait_for_replica(self.deployment.primary)
+        self.deployment.primary.kill()
 
     def end(self):
-        eventually(self.site.has_agreed, 60, "the servers agree on a new primary")
+        eventually(self.deployment.is_failover_complete, 60, "the servers agree on a new primary")
 
 
 class SilentSentinelFailover(SentinelFailover):
@@ -97,122 +97,122 @@ class SilentSentinelFailover(SentinelFailover):
     is_silent = True
 
     def begin(self):
-        replicate(self.site.primary)
-        self.site.primary.pause()
+        wait_for_replica(self.deployment.primary)
+        self.deployment.primary.pause()
 
 
 class ClusterFailover(SentinelFailover):
-    sites = ("cluster",)
+    deployments = ("cluster",)
 
 
 class SilentClusterFailover(SilentSentinelFailover):
-    sites = ("cluster",)
+    deployments = ("cluster",)
 
 
 class PostgreSQLFailover(Fault):
     """The primary crashes, and its address passes to a synchronous standby."""
 
-    sites = ("postgresql",)
+    deployments = ("postgresql",)
 
     def prepare(self):
-        self.site.add_standbys()
+        self.deployment.add_standbys()
 
     def begin(self):
-        self.site.kill()
+        self.deployment.kill()
 
     def end(self):
-        self.site.promote()
-        self.site.switch_over(self.site.routes)
-        self.site.switch_over(self.site.watcher_routes)
+        self.deployment.promote()
+        self.deployment.switch_over(self.deployment.routes)
+        self.deployment.switch_over(self.deployment.watcher_routes)
 
 
 class NameMoves(Fault):
     """The data and the host name move to another server. The old one ends its connections, and runs on."""
 
-    sites = WITH_STANDBY
+    deployments = WITH_STANDBY
 
     def prepare(self):
-        self.site.add_standbys()
-        self.site.use_host_name()
+        self.deployment.add_standbys()
+        self.deployment.use_host_name()
 
     def begin(self):
-        self.old_routes = self.site.move_name()
+        self.old_routes = self.deployment.move_name()
         for route in self.old_routes:
-            self.leave(route)
+            self.retire_route(route)
 
-    def leave(self, route):
+    def retire_route(self, route):
         route.reset()
 
 
 class NameLeavesDeadServer(NameMoves):
-    def leave(self, route):
-        route.shut()
+    def retire_route(self, route):
+        route.refuse_connects()
         route.reset()
 
 
 class NameLeavesSilentServer(NameMoves):
     is_silent = True
 
-    def leave(self, route):
-        route.vanish()
+    def retire_route(self, route):
+        route.blackhole()
 
 
 class ReplacedPassword(Fault):
-    """Connections that have logged in stay. In the end, the old password is valid again."""
+    """The password changes, but authenticated connections stay. `end` restores the old password."""
 
-    spares_connections = True
+    keeps_connections = True
 
     def prepare(self):
-        self.site.set_password("secret")
+        self.deployment.set_password("secret")
 
     def begin(self):
-        self.site.set_password("another")
+        self.deployment.set_password("another")
 
     def end(self):
-        self.site.set_password("secret")
+        self.deployment.set_password("secret")
 
 
-class Full(Fault):
+class ClientLimit(Fault):
     """The server itself has reached its limit of clients, and says so."""
 
-    spares_connections = True
+    keeps_connections = True
 
     def begin(self):
-        self.site.limit_clients(self.room)
+        self.deployment.limit_clients(self.free_slots)
 
     def end(self):
-        self.site.lift_limit()
+        self.deployment.lift_limit()
 
 
-class FullAndHangsUp(Fault):
-    """As twemproxy does."""
+class ClientLimitHangsUp(Fault):
+    """A full server closes new connections without an error, as twemproxy does."""
 
-    spares_connections = True
+    keeps_connections = True
 
     def begin(self):
-        for route in self.site.routes:
-            route.limit(self.room, self.refuse)
+        for route in self.deployment.routes:
+            route.limit(self.free_slots, self.refuse)
 
     def end(self):
-        for route in self.site.routes:
+        for route in self.deployment.routes:
             route.lift_limit()
 
     def refuse(self, transport):
         transport.close()
 
 
-class FullInOtherWords(FullAndHangsUp):
-    """As a managed service does."""
+class ClientLimitCustomError(ClientLimitHangsUp):
+    """A full server sends a non-standard error, as a managed service does."""
 
-    sites = REDIS
+    deployments = REDIS
 
     def refuse(self, transport):
         transport.write(b"-ERR your plan allows no further connection\r\n")
         transport.close()
 
 
-class FullAndKeepsWaiting(FullAndHangsUp):
-    """As a server does whose connections stay in the backlog."""
+class ClientLimitBacklog(ClientLimitHangsUp):
+    """A full server leaves new connections in its listen backlog."""
 
     def refuse(self, transport):
         """The connection is served when the fault ends."""
@@ -221,21 +221,21 @@ class FullAndKeepsWaiting(FullAndHangsUp):
 class FullPooler(Fault):
     """PgBouncer accepts the login, and lets the first statement wait."""
 
-    sites = ("postgresql",)
-    spares_connections = True
+    deployments = ("postgresql",)
+    keeps_connections = True
 
     def prepare(self):
-        self.site.add_pooler()
+        self.deployment.add_pooler()
 
     def begin(self):
-        self.site.fill_pool()
+        self.deployment.fill_pool()
 
     def end(self):
-        self.site.empty_pool()
+        self.deployment.empty_pool()
 
 
 class HarmlessEvent(Fault):
-    """The server stays healthy and reachable. The change lasts until the end of the trial.
+    """The server stays healthy and reachable. The change lasts until the end of the run.
 
     Attributes:
         moments: the moments at which it can matter; by default those that open an additional connection.
@@ -249,35 +249,36 @@ class OneFailedConnect(HarmlessEvent):
     """A load balancer closes one new connection during the handshake."""
 
     def prepare(self):
-        self.site.set_password("secret")  # without a handshake, the close would lose a request instead
+        self.deployment.set_password("secret")  # without a handshake, the close would lose a request instead
 
     def begin(self):
-        for route in self.site.routes:
+        for route in self.deployment.routes:
             route.hang_ups = 1
 
 
 class NamePointsToReplica(HarmlessEvent):
     """DNS is changed ahead of a planned switchover."""
 
-    sites = WITH_STANDBY
+    deployments = WITH_STANDBY
     addresses = (NEW_ADDRESS,)
 
     def prepare(self):
-        self.site.add_standbys()
-        self.site.use_host_name()
-        self.premature_routes = self.site.route_to_standbys()
+        self.deployment.add_standbys()
+        self.deployment.use_host_name()
+        self.premature_routes = self.deployment.route_to_standbys()
 
     def begin(self):
-        self.site.host_name.point_to(*self.addresses)
+        self.deployment.host_name.point_to(*self.addresses)
 
 
 class NamePointsToOtherPrimary(NamePointsToReplica):
     """The new server accepts writes, while the watcher stays on the old one."""
 
-    sites = REDIS  # database drivers resolve the name for each connection; docs/sql.md forbids two primaries
+    # Database drivers resolve the name for each connection; docs/sql.md forbids two primaries.
+    deployments = REDIS
 
     def begin(self):
-        self.site.promote()
+        self.deployment.promote()
         super().begin()
 
 
@@ -287,10 +288,10 @@ class NameGainsAddress(NamePointsToReplica):
 
 class SlowNameServer(HarmlessEvent):
     def prepare(self):
-        self.site.use_host_name()
+        self.deployment.use_host_name()
 
     def begin(self):
-        self.site.host_name.point_to(OLD_ADDRESS, delay=5)
+        self.deployment.host_name.point_to(OLD_ADDRESS, delay=5)
 
 
 class IdleClose(HarmlessEvent):
@@ -299,12 +300,12 @@ class IdleClose(HarmlessEvent):
     moments = ("quiet", "holds", "releases")
 
     def begin(self):
-        for route in self.site.routes:
+        for route in self.deployment.routes:
             route.close_connections()
 
 
 class IdleCloseWithSlowNameServer(SlowNameServer, IdleClose):
-    sites = REDIS  # database drivers cache no address
+    deployments = REDIS  # database drivers cache no address
     moments = ("quiet", "releases")
 
     def begin(self):
@@ -314,7 +315,7 @@ class IdleCloseWithSlowNameServer(SlowNameServer, IdleClose):
 
 FAULTS = {
     "reset": Reset,
-    "silence": Silence,
+    "silence": SilentDrop,
     "restart": Restart,
     "stall": Stall,
     "sentinel_failover": SentinelFailover,
@@ -326,10 +327,10 @@ FAULTS = {
     "name_moves_dead": NameLeavesDeadServer,
     "name_moves_silent": NameLeavesSilentServer,
     "password": ReplacedPassword,
-    "full": Full,
-    "full_other_words": FullInOtherWords,
-    "full_hangs_up": FullAndHangsUp,
-    "full_keeps_waiting": FullAndKeepsWaiting,
+    "full": ClientLimit,
+    "full_other_words": ClientLimitCustomError,
+    "full_hangs_up": ClientLimitHangsUp,
+    "full_keeps_waiting": ClientLimitBacklog,
     "full_pooler": FullPooler,
     "harmless_failed_connect": OneFailedConnect,
     "harmless_dns_to_replica": NamePointsToReplica,

@@ -9,7 +9,7 @@ NAME = "locks.shop.test"
 
 
 class HostName:
-    """``environment`` makes a process see it."""
+    """A process that is started with ``environment`` resolves the name through this object."""
 
     def __init__(self, folder, address):
         library, self._record = folder / "host_name.so", folder / "host_record"

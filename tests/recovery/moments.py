@@ -1,6 +1,8 @@
-"""The moments at which a fault strikes. To add one, write a function of a `Trial`, and name it in `MOMENTS`.
+"""The moments at which a fault is injected. To add one, write a function that takes a `CaseRun`, and list it
+in `MOMENTS`.
 
-A moment begins the fault. Afterwards the trial ends it, and makes new calls until all must be normal.
+Each function begins the fault. The run then ends the fault, and makes new calls until recovery must be
+complete.
 """
 
 import time
@@ -11,116 +13,117 @@ from tests.support.queue_front import QueueFront
 from tests.support.timing_checks import TimingFailure
 
 NAME = "{shop}:order"
-RENEWAL = LEASE / 3
+RENEWAL_INTERVAL = LEASE / 3
 
 
-def quiet(trial):
+def quiet(run):
     time.sleep(3)
-    trial.begin_fault()
-    if trial.fault.spares_connections:
-        trial.burst(4)  # one call alone would need no new connection
+    run.begin_fault()
+    if run.fault.keeps_connections:
+        run.burst(4)  # one call alone would need no new connection
 
 
-def forks(trial):
+def forks(run):
     """The process is idle, and each of its children makes one call."""
-    trial.calls_in_children = True
-    trial.begin_fault()
+    run.calls_in_children = True
+    run.begin_fault()
 
 
-def burst(trial):
+def burst(run):
     """Harmless events and refused connections occur during the burst. Any other fault follows it."""
-    if trial.fault.is_harmless:
-        trial.begin_fault()
-        trial.burst(32, leaders=2)  # they open one connection, so no successful connect masks a failed one
-    elif trial.fault.spares_connections:
-        trial.fault.room = 0 if trial.is_database else 20
-        trial.begin_fault()
-        trial.burst(40)
+    if run.fault.is_harmless:
+        run.begin_fault()
+        # The leaders open one connection, so no successful connect masks a failed one.
+        run.burst(32, leaders=2)
+    elif run.fault.keeps_connections:
+        run.fault.free_slots = 0 if run.is_database else 20
+        run.begin_fault()
+        run.burst(40)
     else:
-        trial.burst(40)
-        trial.begin_fault()
+        run.burst(40)
+        run.begin_fault()
 
 
-def holds(trial):
+def holds(run):
     """The fault begins just before the first renewal. The holder stays until it has renewed or lost."""
-    use = trial.hold(NAME)
-    time.sleep(RENEWAL - 1.5 if trial.call.is_renewed else 1)
-    trial.begin_fault()
-    trial.await_reachable()
-    if trial.call.is_renewed:
-        trial.kept = use
-        trial.subject.wait_for(
-            lambda: use.lost or (use.renewed or 0) > trial.fault_began, LEASE - RENEWAL + 3
+    use = run.hold(NAME)
+    time.sleep(RENEWAL_INTERVAL - 1.5 if run.call.is_renewed else 1)
+    run.begin_fault()
+    run.await_reachable()
+    if run.call.is_renewed:
+        run.renewed_use = use
+        run.subject.wait_for(
+            lambda: use.lost or (use.renewed or 0) > run.fault_began, LEASE - RENEWAL_INTERVAL + 3
         )
         if use.lost:
-            trial.watcher.wait_for(lambda: trial.rivals[NAME].entered, 3)
-        elif trial.fault.is_silent:  # the renewal may have been the first timeout
-            trial.await_normal()
-    trial.release(use)
+            run.watcher.wait_for(lambda: run.contender_uses[NAME].entered, 3)
+        elif run.fault.is_silent:  # the renewal may have been the first timeout
+            run.await_normal()
+    run.release(use)
 
 
-def releases(trial, **options):
+def releases(run, **options):
     """The release is the first request to meet the fault."""
-    use = trial.hold(NAME, **options)
-    trial.begin_fault()
-    trial.release(use)
+    use = run.hold(NAME, **options)
+    run.begin_fault()
+    run.release(use)
 
 
-def repeats_release(trial):
-    """The program repeats its release faster than the server can answer."""
-    for route in trial.site.routes:
+def repeats_release(run):
+    """The program retries its release faster than the server can reply."""
+    for route in run.deployment.routes:
         route.latency = 0.005
-    releases(trial, repeats_release=True)
+    releases(run, repeats_release=True)
 
 
-def awaits_reply(trial):
+def awaits_reply(run):
     """The server has executed the release, and the fault strikes before the reply arrives."""
-    use = trial.hold(NAME)
-    routes = trial.site.routes
+    use = run.hold(NAME)
+    routes = run.deployment.routes
     for route in routes:
         route.withhold_replies(True)
-    trial.subject.leave(use)
+    run.subject.leave(use)
     eventually(lambda: all(route.has_withheld_reply for route in routes), 10, "the release was executed")
-    trial.begin_fault()
+    run.begin_fault()
     for route in routes:
         route.withhold_replies(False)
-    trial.release(use)
+    run.release(use)
 
 
-def waits(trial):
+def waits(run):
     """The watcher holds the lock, and releases it after the fault."""
-    holder = trial.watcher.hold(NAME, repeats_release=trial.rival.repeats_release)
-    use = trial.subject.start(NAME, wait=25)
+    holder = run.watcher.hold(NAME, repeats_release=run.contender.repeats_release)
+    use = run.subject.start(NAME, wait=25)
     time.sleep(1)
-    trial.begin_fault()
-    trial.await_reachable()
+    run.begin_fault()
+    run.await_reachable()
     time.sleep(1)
-    trial.watcher.leave(holder)
-    trial.handover = trial.watcher.finish(holder), trial.subject.finish(use)
+    run.watcher.leave(holder)
+    run.handover = run.watcher.finish(holder), run.subject.finish(use)
 
 
-def waits_in_vain(trial):
+def waits_in_vain(run):
     """The watcher holds the lock beyond the waiter's deadline."""
-    holder = trial.watcher.hold(NAME)
-    use = trial.subject.start(NAME, wait=8)
+    holder = run.watcher.hold(NAME)
+    use = run.subject.start(NAME, wait=8)
     time.sleep(3)
-    trial.begin_fault()
-    trial.subject.finish(use)
-    trial.watcher.leave(holder)
+    run.begin_fault()
+    run.subject.finish(use)
+    run.watcher.leave(holder)
 
 
-def waits_at_door(trial):
-    """The server has granted an attempt ahead, and the fault strikes before the reply arrives."""
-    [route] = trial.site.routes
-    with QueueFront(trial.site.watcher_urls[0], NAME) as front:
-        for turn in range(20):  # until the lock is hot
+def waits_at_door(run):
+    """The server has granted a pipelined acquire, and the fault begins before the reply arrives."""
+    [route] = run.deployment.routes
+    with QueueFront(run.deployment.watcher_urls[0], NAME) as front:
+        for attempt in range(20):  # until the lock is hot
             front.fill_queue()
-            use = trial.subject.start(NAME, wait=25)
-            if front.await_waiter() and turn > 1:
+            use = run.subject.start(NAME, wait=25)
+            if front.await_waiter() and attempt > 1:
                 break
             front.release("holder")
             front.release("successor")
-            trial.subject.finish(use)
+            run.subject.finish(use)
         else:
             raise TimingFailure("the waiter has never asked for a door")
 
@@ -130,12 +133,12 @@ def waits_at_door(trial):
         route.withhold_replies(True)
         front.release("successor")
 
-    trial.begin_fault()
+    run.begin_fault()
     route.withhold_replies(False)
-    trial.await_normal()
-    if not trial.subject.wait_for(lambda: use.entered, 1 + trial.slack):
+    run.await_normal()
+    if not run.subject.wait_for(lambda: use.entered, 1 + run.slack):
         raise TimingFailure("the waiter is kept out by its own attempt")
-    trial.subject.finish(use)
+    run.subject.finish(use)
 
 
 MOMENTS = {

@@ -1,4 +1,4 @@
-"""Starts `program.py`, gives it orders, and records its reports."""
+"""Starts `program.py`, sends it commands, and records its reports."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from pathlib import Path
 from tests.support.timing_checks import TimingFailure
 
 ROOT = Path(__file__).parents[2]
-PATIENCE = 90  # seconds; longer than any deadline of a call
+REPORT_TIMEOUT = 90  # seconds; longer than any deadline of a call
 ENVIRONMENT = {
-    "EVENTLET_NO_GREENDNS": "yes",  # its own resolver would ask a name server about the test's host name
+    "EVENTLET_NO_GREENDNS": "yes",  # eventlet's resolver would query DNS for the test's host name
     "PYTHONFAULTHANDLER": "1",
-    # Without cached bytecode, compiling would take most of the table's CPU time.
+    # Without cached bytecode, compiling would take most of these tests' CPU time.
     "PYTHONDONTWRITEBYTECODE": "",
     "PYTHONPYCACHEPREFIX": str(ROOT / "build" / "bytecode"),
 }
@@ -61,7 +61,7 @@ class Use:
 
 
 class Process:
-    """A context manager. ``on_end`` is called with each use that ends."""
+    """Runs the program during a ``with`` block. ``on_end`` is called with each use that ends."""
 
     def __init__(self, python, arguments, environment, log):
         self.uses, self.log = [], log
@@ -69,12 +69,25 @@ class Process:
         self._own_connections = None
         self._has_died = False
         self._changed = threading.Condition()
-        self._socket, far = socket.socketpair()
-        command = [python, "-W", "ignore", "-m", "tests.recovery.program", str(far.fileno()), *arguments]
+        self._socket, child_end = socket.socketpair()
+        command = [
+            python,
+            "-W",
+            "ignore",
+            "-m",
+            "tests.recovery.program",
+            str(child_end.fileno()),
+            *arguments,
+        ]
         environment = {**os.environ, **ENVIRONMENT, **environment}
-        with far, log.open("wb") as output:
+        with child_end, log.open("wb") as output:
             self._child = subprocess.Popen(
-                command, cwd=ROOT, env=environment, pass_fds=[far.fileno()], stdout=output, stderr=output
+                command,
+                cwd=ROOT,
+                env=environment,
+                pass_fds=[child_end.fileno()],
+                stdout=output,
+                stderr=output,
             )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
@@ -111,7 +124,9 @@ class Process:
 
     def finish(self, use):
         if not self.wait_for(lambda: use.ended):
-            raise TimingFailure(f'broken rule "calls keep their deadlines": no result in {PATIENCE} s: {use}')
+            raise TimingFailure(
+                f'broken rule "calls keep their deadlines": no result in {REPORT_TIMEOUT} s: {use}'
+            )
         return use
 
     def own_connections(self):
@@ -120,7 +135,7 @@ class Process:
         self.wait_for(lambda: self._own_connections is not None)
         return self._own_connections
 
-    def wait_for(self, condition, seconds=PATIENCE):
+    def wait_for(self, condition, seconds=REPORT_TIMEOUT):
         """Returns whether the reports have made the condition true in time."""
         with self._changed:
             self._changed.wait_for(lambda: condition() or self._has_died, seconds)
@@ -138,21 +153,21 @@ class Process:
             self._child.wait(seconds)
         return self._child.returncode
 
-    def _send(self, **order):
+    def _send(self, **command):
         with self._changed, suppress(OSError):  # `wait_for` reports the death of the process
-            self._socket.sendall(json.dumps(order).encode() + b"\n")
+            self._socket.sendall(json.dumps(command).encode() + b"\n")
 
     def _read(self):
         with suppress(ConnectionError), self._socket.makefile("rb") as reports:
             for line in reports:
                 with self._changed:
-                    self._note(json.loads(line))
+                    self._record(json.loads(line))
                     self._changed.notify_all()
         with self._changed:
             self._has_died = True
             self._changed.notify_all()
 
-    def _note(self, report):
+    def _record(self, report):
         if report["event"] == "counted":
             self._own_connections = report["connections"]
             return

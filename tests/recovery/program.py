@@ -1,8 +1,8 @@
-"""The program of both processes. It makes the calls that the test orders, and reports when things happen.
+"""The program of both processes. It makes the calls that the test requests, and reports their events.
 
-    python -m tests.recovery.program DESCRIPTOR WAY CALL URL...
+    python -m tests.recovery.program DESCRIPTOR CONCURRENCY CALL URL...
 
-Orders and reports are lines of JSON on the socket DESCRIPTOR. When that is closed, the program ends normally.
+Commands and reports are JSON lines on the socket DESCRIPTOR. When that is closed, the program ends normally.
 """
 
 import sys
@@ -25,38 +25,40 @@ import threading
 import time
 
 import redbolt
-from tests.recovery.calls import RIVALS, finish, result
+from tests.recovery.calls import CONTENDER_CALLS, maybe_await, run_sync
 
-POLL = 0.05  # seconds
+POLL_INTERVAL = 0.05  # seconds
 
 
 class Caller:
-    """Carries out one order; `tests.recovery.process.Use` explains its fields. It is the call's block."""
+    """Runs one command, and acts as the call's critical section. `tests.recovery.process.Use` explains the
+    command's fields.
+    """
 
-    def __init__(self, program, order):
-        self.program, self.call, self.order = program, program.call, order
+    def __init__(self, program, command):
+        self.program, self.call, self.command = program, program.call, command
         self.has_entered = self.must_leave = False
 
     def report(self, event, **facts):
-        self.program.send({"id": self.order["id"], "event": event, "at": time.monotonic(), **facts})
+        self.program.send({"id": self.command["id"], "event": event, "at": time.monotonic(), **facts})
 
     async def run(self):
         self.report("began")
         while True:
             error = None
             try:
-                await self.call.use(self.order["name"], self.order["wait"], self)
+                await self.call.use(self.command["name"], self.command["wait"], self)
             except Exception as raised:
                 error = f"{type(raised).__name__}: {raised}"
-            if self.has_entered or self.must_leave or not self.order["insists"]:
+            if self.has_entered or self.must_leave or not self.command["insists"]:
                 break
-            await self.call.sleep(2 * POLL)
+            await self.call.sleep(2 * POLL_INTERVAL)
         self.report("ended", error=error)
 
     def run_in_child(self):
         if not (child := os.fork()):
             try:
-                finish(self.run())
+                run_sync(self.run())
             finally:
                 os._exit(0)
         os.waitpid(child, 0)
@@ -66,8 +68,8 @@ class Caller:
         self.report("entered")
         has_lease = lock is not None and self.call.is_renewed
         end = time.monotonic() + lock.left() if has_lease else None
-        while self.order["stays"] and not self.must_leave:
-            await self.call.sleep(POLL)
+        while self.command["stays"] and not self.must_leave:
+            await self.call.sleep(POLL_INTERVAL)
             if has_lease and not lock.held:
                 self.report("lost")
                 has_lease = False
@@ -77,22 +79,22 @@ class Caller:
         self.report("leaving")
 
     async def release(self, release):
-        while self.order["repeats_release"] and not self.program.is_ending:
+        while self.command["repeats_release"] and not self.program.is_ending:
             began = time.monotonic()
             try:
-                return await result(release())
+                return await maybe_await(release())
             except Exception as error:
                 if isinstance(error, redbolt.LockNotOwned) or "NotOwned" in type(error).__name__:
                     raise
-                self.program.send({"id": self.order["id"], "event": "unconfirmed", "at": began})
+                self.program.send({"id": self.command["id"], "event": "unconfirmed", "at": began})
             await self.call.sleep(0.001)
-        return await result(release())
+        return await maybe_await(release())
 
 
 class Program:
-    def __init__(self, descriptor, way, call, *urls):
+    def __init__(self, descriptor, concurrency, call, *urls):
         self.socket = socket.socket(fileno=int(descriptor))
-        self.call = RIVALS[call](urls, way == "tasks")
+        self.call = CONTENDER_CALLS[call](urls, concurrency == "tasks")
         self.callers = {}
         self.is_ending = False
         self._mutex = threading.Lock()
@@ -101,48 +103,48 @@ class Program:
         with self._mutex:
             self.socket.sendall(json.dumps(report).encode() + b"\n")
 
-    def obey(self, line):
+    def handle_command(self, line):
         """Returns the caller that must be started, if there is one."""
-        order = json.loads(line)
-        if order["do"] == "use":
-            self.callers[order["id"]] = Caller(self, order)
-            return self.callers[order["id"]]
-        if order["do"] == "leave":
-            self.callers[order["id"]].must_leave = True
+        command = json.loads(line)
+        if command["do"] == "use":
+            self.callers[command["id"]] = Caller(self, command)
+            return self.callers[command["id"]]
+        if command["do"] == "leave":
+            self.callers[command["id"]].must_leave = True
         else:
             self.send({"event": "counted", "connections": self.call.own_connections()})
         return None
 
-    def dismiss(self):
+    def stop_callers(self):
         self.is_ending = True
         for caller in self.callers.values():
             caller.must_leave = True
 
     def serve_threads(self):
         threads = []
-        for caller in filter(None, map(self.obey, self.socket.makefile("rb"))):
-            if caller.order["forks"]:
+        for caller in filter(None, map(self.handle_command, self.socket.makefile("rb"))):
+            if caller.command["forks"]:
                 caller.run_in_child()
             else:
-                threads.append(threading.Thread(target=finish, args=(caller.run(),)))
+                threads.append(threading.Thread(target=run_sync, args=(caller.run(),)))
                 threads[-1].start()
-        self.dismiss()
+        self.stop_callers()
         for thread in threads:
             thread.join()
 
     async def serve_tasks(self):
-        with self.socket.makefile("rb") as orders:
+        with self.socket.makefile("rb") as commands:
             async with asyncio.TaskGroup() as tasks:
-                while line := await asyncio.to_thread(orders.readline):
-                    if caller := self.obey(line):
+                while line := await asyncio.to_thread(commands.readline):
+                    if caller := self.handle_command(line):
                         tasks.create_task(caller.run())
-                self.dismiss()
+                self.stop_callers()
 
 
 if __name__ == "__main__":
     logging.basicConfig(format="%(relativeCreated)d ms: %(message)s")
     program = Program(*sys.argv[1:])
-    if program.call.has_tasks:
+    if program.call.is_async:
         asyncio.run(program.serve_tasks())
     else:
         program.serve_threads()

@@ -17,7 +17,7 @@ SYN_SENT = "02"  # in /proc/net/tcp
 END, RESET = "end", "reset"
 
 
-class End(asyncio.Protocol):
+class Endpoint(asyncio.Protocol):
     """One socket of a `Connection`."""
 
     def __init__(self, route, connection):
@@ -25,28 +25,28 @@ class End(asyncio.Protocol):
         self.transport = None
         self.other = None
         self.unsent = deque()  # what this end has read: bytes, then END or RESET
-        self.has_passed_end = False
+        self.has_forwarded_eof = False
 
     def connection_made(self, transport):
         self.transport = transport
 
     def data_received(self, data):
-        self.take(data)
+        self.enqueue(data)
 
     def eof_received(self):
-        self.take(END)
+        self.enqueue(END)
         return True  # only the other side may answer the end of a stream
 
     def connection_lost(self, error):
         if error is not None:
-            self.take(RESET)
+            self.enqueue(RESET)
 
-    def take(self, item):
-        self.connection.note(self, item)
+    def enqueue(self, item):
+        self.connection.record(self, item)
         self.unsent.append(item)
-        self.route.loop.call_later(self.route.latency, self.pass_on)
+        self.route.loop.call_later(self.route.latency, self.forward)
 
-    def pass_on(self):
+    def forward(self):
         if self.connection.is_lost or self.other.transport is None:
             return
         while self.unsent and not self.other.transport.is_closing():
@@ -54,15 +54,15 @@ class End(asyncio.Protocol):
             if item is RESET:
                 self.other.reset()
             elif item is END:
-                self.pass_end()
+                self.forward_eof()
             else:
                 self.other.transport.write(item)
 
-    def pass_end(self):
-        self.has_passed_end = True
+    def forward_eof(self):
+        self.has_forwarded_eof = True
         with suppress(OSError):  # the other side has just reset the connection
             self.other.transport.write_eof()
-        if self.other.has_passed_end:
+        if self.other.has_forwarded_eof:
             self.transport.close()
             self.other.transport.close()
 
@@ -73,24 +73,24 @@ class End(asyncio.Protocol):
             self.transport.abort()
 
 
-class ClientEnd(End):
+class ClientEndpoint(Endpoint):
     def connection_made(self, transport):
         super().connection_made(transport)
         self.route.admit(self.connection)
 
     def connection_lost(self, error):
-        self.connection.note(self, RESET)
+        self.connection.record(self, RESET)
         super().connection_lost(error)
 
 
-class ServerEnd(End):
-    def pass_on(self):
+class ServerEndpoint(Endpoint):
+    def forward(self):
         if not self.route.withholds_replies:
-            super().pass_on()
+            super().forward()
 
 
 class Connection:
-    """Its times are those of ``time.monotonic()``.
+    """A forwarded connection. Its timestamps come from ``time.monotonic()``.
 
     Attributes:
         opened, closed: when it was accepted, and when either side began to close it.
@@ -102,10 +102,10 @@ class Connection:
     def __init__(self, route):
         self.opened, self.closed, self.unanswered = time.monotonic(), None, None
         self.is_admitted = self.is_lost = False
-        self.client, self.server = ClientEnd(route, self), ServerEnd(route, self)
+        self.client, self.server = ClientEndpoint(route, self), ServerEndpoint(route, self)
         self.client.other, self.server.other = self.server, self.client
 
-    def note(self, end, item):
+    def record(self, end, item):
         if self.is_lost and end is self.server:
             return
         if item is END or item is RESET:
@@ -121,7 +121,7 @@ class Route:
         target: that port, for new connections.
         latency: the seconds by which data is delayed in each direction.
         connections: all that it has accepted.
-        unanswered_connect: when a client first tried to connect after `vanish`.
+        unanswered_connect: when a client first tried to connect after `blackhole`.
         hang_ups: how many of the next connections are closed at once.
     """
 
@@ -167,7 +167,11 @@ class Route:
     @property
     def working(self):
         """The connections that reach the server."""
-        return [one for one in self.connections if one.is_admitted and not one.is_lost and not one.closed]
+        return [
+            connection
+            for connection in self.connections
+            if connection.is_admitted and not connection.is_lost and not connection.closed
+        ]
 
     def reset(self):
         """Reset all connections."""
@@ -185,33 +189,35 @@ class Route:
         self._call(close)
         self._call(lambda: None)  # the sockets close in the next iteration
 
-    def lose(self):
+    def drop_silently(self):
         """Drop all data of the present connections from now on, and tell neither side."""
 
-        def lose():
+        def drop_silently():
             for connection in self.working:
                 connection.is_lost = True
 
-        self._call(lose)
+        self._call(drop_silently)
 
-    def shut(self):
+    def refuse_connects(self):
         """Refuse all connects from now on."""
         self._call(self._server.close)
 
-    def vanish(self):
-        """Answer nothing from now on, not even a connect: the queue of the port is full."""
-        self._blockers.append(self._listener.dup())  # which keeps the port
-        self.shut()
-        self.lose()
+    def blackhole(self):
+        """Stop responding, even to connects, by filling the port's listen backlog."""
+        self._blockers.append(self._listener.dup())  # the duplicate keeps the port bound
+        self.refuse_connects()
+        self.drop_silently()
         self._blockers[0].listen(0)
         self._blockers.append(socket.socket())
         self._blockers[1].setblocking(False)
         self._blockers[1].connect_ex((self.host, self.port))
         self._call(self._look_for_connects)
 
-    def limit(self, room, refuse):
-        """Admit only ``room`` more connections than now, and call ``refuse(transport)`` for the others."""
-        self._limit, self._refuse = len(self.working) + room, refuse
+    def limit(self, free_slots, refuse):
+        """Admit only ``free_slots`` more connections than now, and call ``refuse(transport)`` for
+        the others.
+        """
+        self._limit, self._refuse = len(self.working) + free_slots, refuse
 
     def lift_limit(self):
         """Admit all connections, also those that were left waiting."""
@@ -225,12 +231,12 @@ class Route:
         self._call(lift)
 
     def withhold_replies(self, is_on):
-        """Keep what the server sends, or pass it on again."""
+        """Start or stop holding back the server's replies."""
 
         def change():
             self.withholds_replies = is_on
             for connection in self.connections:
-                connection.server.pass_on()
+                connection.server.forward()
 
         self._call(change)
 
@@ -278,7 +284,7 @@ class Route:
         except OSError:
             connection.client.reset()
         else:
-            connection.client.pass_on()
+            connection.client.forward()
 
     def _reset(self):
         for connection in self.connections:

@@ -1,4 +1,4 @@
-"""The rules of recovery. Each yields the facts of a trial that break it."""
+"""The recovery rules. Each function yields the violations that it finds in a run."""
 
 import itertools
 import math
@@ -6,158 +6,162 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from tests.recovery.calls import Installed, InstalledWithToken, Once
-from tests.recovery.trial import FREE_WITHIN, SPARE_WITHIN, Trial
+from tests.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
 from tests.support.timing_checks import TimingFailure
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
-LONGEST_SLEEP = 2  # seconds, of a waiter while the lock is free
+MAX_WAITER_SLEEP = 2  # seconds, of a waiter while the lock is free
 CLIENT_BACKOFF = 1  # seconds, between two tries of redis-py
-STALL = 0.5  # seconds for an uncontended acquire or a release, during a harmless event
+MAX_CALL_TIME = 0.5  # seconds for an uncontended acquire or a release, during a harmless event
 
 
-def at(trial, time):
-    return f"{time - (trial.fault_began or 0):+.2f} s"
+def offset(run, time):
+    return f"{time - (run.fault_began or 0):+.2f} s"
 
 
-def story(trial, use):
+def describe(run, use):
     events = ("began", "entered", "renewed", "lost", "leaving", "unconfirmed", "ended")
-    times = ", ".join(f"{event} {at(trial, getattr(use, event))}" for event in events if getattr(use, event))
+    times = ", ".join(
+        f"{event} {offset(run, getattr(use, event))}" for event in events if getattr(use, event)
+    )
     return f"[{use.name}: {times}; {use.error or 'no error'}]"
 
 
-def one_holder(trial):
-    """The witness is the machine's clock: no two callers are in their blocks for one name at once."""
+def one_holder(run):
+    """By the machine's clock, no two callers hold the same lock at once."""
 
     def end(use):
-        if trial.call.window:
-            return use.began + 0.9 * trial.call.window  # the earliest end of its booking, with room for drift
+        if run.call.window:
+            return use.began + 0.9 * run.call.window  # the earliest end of its booking, with room for drift
         return use.leaving or math.inf
 
     holders = sorted(
-        (use for use in trial.subject.uses + trial.watcher.uses if use.entered),
+        (use for use in run.subject.uses + run.watcher.uses if use.entered),
         key=lambda use: (use.name, use.entered),
     )
     for first, second in itertools.pairwise(holders):
         if first.name == second.name and second.entered < end(first):
-            yield f"two holders: {story(trial, first)} and {story(trial, second)}"
+            yield f"two holders: {describe(run, first)} and {describe(run, second)}"
 
 
-def released_is_free(trial):
-    for use in filter(trial.must_be_free, trial.subject.uses):
-        rival = trial.rivals[use.name]
-        if (rival.entered or math.inf) > trial.free_by(use):
-            got = f"only at {at(trial, rival.entered)}" if rival.entered else "never"
-            yield f"not free within {trial.free_within} s: {story(trial, use)}; the watcher got it {got}"
+def released_is_free(run):
+    for use in filter(run.must_be_free, run.subject.uses):
+        contender = run.contender_uses[use.name]
+        if (contender.entered or math.inf) > run.free_by(use):
+            got = f"only at {offset(run, contender.entered)}" if contender.entered else "never"
+            yield f"not free within {run.free_within} s: {describe(run, use)}; the watcher got it {got}"
 
 
-def deadlines_are_kept(trial):
-    node_timeout = trial.site.node_timeout
-    for use in (use for use in trial.subject.uses if use.ended > trial.fault_beginning):
-        steps = [(use.began, use.entered or use.ended, trial.call.time_to_enter(use.wait, node_timeout))]
+def deadlines_are_kept(run):
+    node_timeout = run.deployment.node_timeout
+    for use in (use for use in run.subject.uses if use.ended > run.fault_beginning):
+        steps = [(use.began, use.entered or use.ended, run.call.max_acquire_time(use.wait, node_timeout))]
         if use.leaving and not use.repeats_release:
-            steps.append((use.leaving, use.ended, trial.call.time_to_leave(node_timeout)))
+            steps.append((use.leaving, use.ended, run.call.max_release_time(node_timeout)))
         for began, ended, limit in steps:
             deadline = began + limit
-            if issubclass(trial.call, Installed):  # the client tries again while the fault lasts
-                deadline = max(deadline, trial.fault_ended + limit - use.wait) + CLIENT_BACKOFF
-            if ended > deadline + trial.slack:
-                yield f"a call took {ended - began:.2f} s instead of {limit} s: {story(trial, use)}"
+            if issubclass(run.call, Installed):  # the client tries again while the fault lasts
+                deadline = max(deadline, run.fault_ended + limit - use.wait) + CLIENT_BACKOFF
+            if ended > deadline + run.slack:
+                yield f"a call took {ended - began:.2f} s instead of {limit} s: {describe(run, use)}"
 
 
-def new_calls_succeed(trial):
-    normal_from = trial.normal_from
-    for use in trial.subject.uses:
-        has_failed = use in trial.free_calls and use.began > normal_from and not use.has_succeeded
+def new_calls_succeed(run):
+    normal_from = run.normal_from
+    for use in run.subject.uses:
+        has_failed = use in run.uncontended_calls and use.began > normal_from and not use.has_succeeded
         has_failed |= bool(use.error) and (use.leaving or 0) > normal_from and not use.lost
         if has_failed or (use.unconfirmed or 0) > normal_from:
-            yield f"a call failed that began after {at(trial, normal_from)}: {story(trial, use)}"
+            yield f"a call failed that began after {offset(run, normal_from)}: {describe(run, use)}"
 
 
-def false_means_taken(trial):
-    if trial.call.window:
+def false_means_taken(run):
+    if run.call.window:
         return  # a lost reply can use up a limiter's booking
-    for use in trial.free_calls:
+    for use in run.uncontended_calls:
         if not use.entered and not use.error:
-            yield f"a free lock was reported as taken: {story(trial, use)}"
+            yield f"a free lock was reported as taken: {describe(run, use)}"
 
 
-def waiter_gets_its_turn(trial):
-    if trial.handover is None:
+def waiter_gets_released_lock(run):
+    if run.handover is None:
         return
-    holder, waiter = trial.handover
-    if holder.error and not trial.rival.finishes_release:
+    holder, waiter = run.handover
+    if holder.error and not run.contender.finishes_release:
         return
-    if waiter.error and issubclass(trial.call, Installed) and waiter.ended < trial.normal_from:
+    if waiter.error and issubclass(run.call, Installed) and waiter.ended < run.normal_from:
         return  # as without install(), an error of the client ends the wait
-    if waiter.error and "could still delete it" in waiter.error and trial.call is InstalledWithToken:
-        return  # the guarantees name the caller's own token on a lost connection
+    if waiter.error and "could still delete it" in waiter.error and run.call is InstalledWithToken:
+        return  # a documented exception: a caller-supplied token on a lost connection
     free = holder.ended + (FREE_WITHIN if holder.error else 0)
-    if trial.call.window:
-        free = holder.entered + 2 * trial.call.window  # a lost reply can use up a booking
-    if (waiter.entered or math.inf) > max(free, trial.normal_from) + LONGEST_SLEEP + trial.slack:
-        yield f"a waiter has missed a lock that was free from {at(trial, free)}: {story(trial, waiter)}"
+    if run.call.window:
+        free = holder.entered + 2 * run.call.window  # a lost reply can use up a booking
+    if (waiter.entered or math.inf) > max(free, run.normal_from) + MAX_WAITER_SLEEP + run.slack:
+        yield f"a waiter has missed a lock that was free from {offset(run, free)}: {describe(run, waiter)}"
 
 
-def lease_is_kept(trial):
-    use = trial.kept
+def lease_is_kept(run):
+    use = run.renewed_use
     if use is None:
         return
-    was_renewed = (use.renewed or 0) > trial.fault_began or issubclass(
-        trial.call, Once
-    )  # which shows no lease
+    was_renewed = (use.renewed or 0) > run.fault_began or issubclass(
+        run.call, Once
+    )  # `once` does not expose its lease
     if use.lost or not was_renewed or (use.error or "").startswith("LockLost"):
-        yield f"the lease was not kept: {story(trial, use)}"
+        yield f"the lease was not kept: {describe(run, use)}"
 
 
-def no_spare_connections(trial):
-    for count in trial.connections_kept:
+def no_spare_connections(run):
+    for count in run.connections_kept:
         if count > NEEDED_CONNECTIONS:
             yield f"{count} connections are open {SPARE_WITHIN} s after the calls that were refused one"
 
 
-def no_call_fails(trial):
-    if trial.fault.is_harmless:
-        for use in trial.subject.uses:
-            if use.ended > trial.fault_beginning and (not use.has_succeeded or use.lost):
-                yield story(trial, use)
+def no_call_fails(run):
+    if run.fault.is_harmless:
+        for use in run.subject.uses:
+            if use.ended > run.fault_beginning and (not use.has_succeeded or use.lost):
+                yield describe(run, use)
 
 
-def no_call_stalls(trial):
-    if not trial.fault.is_harmless:
+def no_call_stalls(run):
+    if not run.fault.is_harmless:
         return
-    for use in (use for use in trial.subject.uses if use.ended > trial.fault_beginning):
-        acquire = (use.entered or use.ended) - use.began if use in trial.free_calls else 0
+    for use in (use for use in run.subject.uses if use.ended > run.fault_beginning):
+        acquire = (use.entered or use.ended) - use.began if use in run.uncontended_calls else 0
         release = use.ended - (use.leaving or use.ended)
-        if (longest := max(acquire, release)) > STALL + trial.slack:
-            yield f"a call took {longest:.2f} s: {story(trial, use)}"
+        if (longest := max(acquire, release)) > MAX_CALL_TIME + run.slack:
+            yield f"a call took {longest:.2f} s: {describe(run, use)}"
 
 
-def healthy_server_is_kept(trial):
-    if trial.is_database:
+def healthy_server_is_kept(run):
+    if run.is_database:
         return  # the driver resolves the name for each connection
-    for route in trial.fault.premature_routes:
-        if early := [one.opened for one in route.connections]:
-            yield f"{len(early)} connections went to the new address, the first at {at(trial, early[0])}"
+    for route in run.fault.premature_routes:
+        if early := [connection.opened for connection in route.connections]:
+            yield f"{len(early)} connections went to the new address, the first at {offset(run, early[0])}"
 
 
-def name_is_followed(trial):
+def dns_change_is_followed(run):
     """Each fault with old routes has closed or lost all their connections."""
-    for route in trial.fault.old_routes:
-        if late := [one.opened for one in route.connections if one.opened > trial.fault_began]:
-            yield f"{len(late)} connections went to the old address, the last at {at(trial, late[-1])}"
+    for route in run.fault.old_routes:
+        if late := [
+            connection.opened for connection in route.connections if connection.opened > run.fault_began
+        ]:
+            yield f"{len(late)} connections went to the old address, the last at {offset(run, late[-1])}"
 
 
-def exit_is_clean(trial):
-    if trial.exit_status is None:
+def exit_is_clean(run):
+    if run.exit_status is None:
         yield "the process has not exited"
-    elif trial.exit_status:
-        yield f"the process has exited with {trial.exit_status}"
+    elif run.exit_status:
+        yield f"the process has exited with {run.exit_status}"
 
 
 class Rule(NamedTuple):
     text: str
-    check: Callable[[Trial], Iterator[str]]
-    is_of_time: bool = False  # whether a busy machine can break it
+    check: Callable[[CaseRun], Iterator[str]]
+    is_timing: bool = False  # whether a busy machine can break the rule
 
     def broken_by(self, fact):
         return f'broken rule "{self.text}": {fact}'
@@ -166,32 +170,32 @@ class Rule(NamedTuple):
 ONE_HOLDER = Rule("a lock has one holder", one_holder)
 RULES = (
     ONE_HOLDER,
-    Rule("a released lock becomes free", released_is_free, is_of_time=True),
-    Rule("calls keep their deadlines", deadlines_are_kept, is_of_time=True),
-    Rule("new calls succeed", new_calls_succeed, is_of_time=True),
-    Rule("a waiter gets a released lock", waiter_gets_its_turn, is_of_time=True),
+    Rule("a released lock becomes free", released_is_free, is_timing=True),
+    Rule("calls keep their deadlines", deadlines_are_kept, is_timing=True),
+    Rule("new calls succeed", new_calls_succeed, is_timing=True),
+    Rule("a waiter gets a released lock", waiter_gets_released_lock, is_timing=True),
     Rule("only a held lock is reported as taken", false_means_taken),
     Rule("a renewed lease is kept", lease_is_kept),
-    Rule("spare connections are closed", no_spare_connections, is_of_time=True),
-    Rule("DNS is followed after a connection closes or fails", name_is_followed),
+    Rule("spare connections are closed", no_spare_connections, is_timing=True),
+    Rule("DNS is followed after a connection closes or fails", dns_change_is_followed),
     Rule("DNS is ignored while all connections work", healthy_server_is_kept),
-    Rule("a harmless event fails no call", no_call_fails, is_of_time=True),
-    Rule("a harmless event stalls no call", no_call_stalls, is_of_time=True),
+    Rule("a harmless event fails no call", no_call_fails, is_timing=True),
+    Rule("a harmless event stalls no call", no_call_stalls, is_timing=True),
     Rule("the process exits cleanly", exit_is_clean),
 )
 
 
-def judge(trial):
-    """Fail if the trial has broken a rule. Only a failure of time can earn a second attempt."""
+def check_rules(run):
+    """Fail if the run has broken a rule. Only a timing failure can be retried."""
     __tracebackhide__ = True
-    if trial.abandoned:
-        if trial.subject and (fact := next(one_holder(trial), None)):
+    if run.timeout_error:
+        if run.subject and (fact := next(one_holder(run), None)):
             raise AssertionError(ONE_HOLDER.broken_by(fact))
-        raise trial.abandoned
+        raise run.timeout_error
 
-    broken = {rule: facts for rule in RULES if (facts := list(rule.check(trial)))}
+    broken = {rule: facts for rule in RULES if (facts := list(rule.check(run)))}
     if broken:
         lines = [rule.broken_by(fact) for rule, facts in broken.items() for fact in facts[:3]]
-        lines.append(f"Times count from the fault, which ended at {at(trial, trial.fault_ended)}.")
-        lines.append(f"The process has logged: {trial.subject.log.read_text()[-1500:] or 'nothing'}")
-        raise (TimingFailure if all(rule.is_of_time for rule in broken) else AssertionError)("\n".join(lines))
+        lines.append(f"Times count from the fault, which ended at {offset(run, run.fault_ended)}.")
+        lines.append(f"The process has logged: {run.subject.log.read_text()[-1500:] or 'nothing'}")
+        raise (TimingFailure if all(rule.is_timing for rule in broken) else AssertionError)("\n".join(lines))

@@ -1,8 +1,8 @@
 """The servers of a case, and how its two processes reach them.
 
-A site has ``urls`` for the process under test, which lead through its ``routes``, and ``watcher_urls``, which
-no fault of the network affects. Every write that was confirmed survives its restarts and failovers, so the
-guarantees allow no second holder.
+A deployment has ``urls`` for the process under test, which lead through its ``routes``, and ``watcher_urls``,
+which no network fault affects. Every confirmed write survives its restarts and failovers, so the guarantees
+allow no second holder.
 """
 
 import os
@@ -26,18 +26,18 @@ def client_of(node):
     return redis.Redis(node.host, node.port, single_connection_client=True, decode_responses=True)
 
 
-def replicate(primary):
+def wait_for_replica(primary):
     """Wait until the replica has all that was written."""
     with client_of(primary) as client:
         client.set("{shop}:replicated", 1)
         eventually(lambda: client.wait(1, 1000), 30, "the replica has caught up")
 
 
-class Site(ExitStack):
+class Deployment(ExitStack):
     """A context manager that stops what ``start()`` has started.
 
     Attributes:
-        node_timeout: T, the default time limit for a request.
+        node_timeout: the default timeout of a request.
         environment: what the process under test needs in its environment.
     """
 
@@ -50,23 +50,26 @@ class Site(ExitStack):
         self.environment = {}
 
 
-class RoutedSite(Site):
+class RoutedDeployment(Deployment):
     """Servers at fixed addresses. A subclass starts them, and knows their URLs."""
 
     host = OLD_ADDRESS
 
     def start(self):
         self.servers = self.start_servers()
-        self.routes = [self.enter_context(Route(one.port, OLD_ADDRESS)) for one in self.servers]
-        self.watcher_routes = [self.enter_context(Route(one.port)) for one in self.servers]
+        self.routes = [self.enter_context(Route(server.port, OLD_ADDRESS)) for server in self.servers]
+        self.watcher_routes = [self.enter_context(Route(server.port)) for server in self.servers]
 
     @property
     def urls(self):
-        return [self.url.format(f"{self.login}{self.host}:{route.port}") for route in self.routes]
+        return [self.url.format(f"{self.credentials}{self.host}:{route.port}") for route in self.routes]
 
     @property
     def watcher_urls(self):
-        return [self.url.format(f"{self.watcher_login}{one.host}:{one.port}") for one in self.watcher_routes]
+        return [
+            self.url.format(f"{self.watcher_credentials}{route.host}:{route.port}")
+            for route in self.watcher_routes
+        ]
 
     def add_standbys(self):
         self.standbys = self.start_standbys()
@@ -95,8 +98,8 @@ class RoutedSite(Site):
         return old
 
 
-class Redis(RoutedSite):
-    url, login, watcher_login = "redis://{}", "", ""
+class Redis(RoutedDeployment):
+    url, credentials, watcher_credentials = "redis://{}", "", ""
     count = 1
 
     def start_servers(self):
@@ -108,19 +111,19 @@ class Redis(RoutedSite):
         for standby, server in zip(standbys, self.servers, strict=True):
             raw(standby, "REPLICAOF", server.host, server.port)
         for server in self.servers:
-            replicate(server)
+            wait_for_replica(server)
         return standbys
 
     def promote(self):
         for standby, server in zip(self.standbys, self.servers, strict=True):
-            replicate(server)
+            wait_for_replica(server)
             raw(standby, "REPLICAOF", "NO", "ONE")
 
     def kill(self):
         for server in self.servers:
             server.kill()
 
-    def start_again(self):
+    def restart(self):
         for server in self.servers:
             server.start(empty=False)
 
@@ -133,14 +136,14 @@ class Redis(RoutedSite):
             server.resume()
 
     def set_password(self, password):
-        self.login = "shop:secret@"
+        self.credentials = "shop:secret@"
         for server in self.servers:
             raw(server, "ACL", "SETUSER", "shop", "on", "resetpass", f">{password}", "~*", "&*", "+@all")
 
-    def limit_clients(self, room):
+    def limit_clients(self, free_slots):
         self._admins = [self.enter_context(client_of(server)) for server in self.servers]
         for admin in self._admins:
-            admin.config_set("maxclients", admin.info("clients")["connected_clients"] + room)
+            admin.config_set("maxclients", admin.info("clients")["connected_clients"] + free_slots)
 
     def lift_limit(self):
         for admin in self._admins:
@@ -153,7 +156,7 @@ class Quorum(Redis):
     count = 3
 
 
-class Sentinel(Site):
+class Sentinel(Deployment):
     node_timeout = 3.0
 
     def start(self):
@@ -161,12 +164,12 @@ class Sentinel(Site):
         self.primary, self._replica = self._group.servers
         self.urls = self.watcher_urls = [self._group.url]
 
-    def has_agreed(self):
-        question = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._group.name)
-        return all(int(raw(one, *question)[1]) == self._replica.port for one in self._group.sentinels)
+    def is_failover_complete(self):
+        query = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._group.name)
+        return all(int(raw(server, *query)[1]) == self._replica.port for server in self._group.sentinels)
 
 
-class Cluster(Site):
+class Cluster(Deployment):
     """All names have the hash tag ``{shop}``, so one primary has all locks."""
 
     node_timeout = 3.0
@@ -182,7 +185,7 @@ class Cluster(Site):
         slots = raw(node, "CLUSTER", "SLOTS")
         return next(owner[1] for first, last, owner, *_ in slots if first <= self._slot <= last)
 
-    def has_agreed(self):
+    def is_failover_complete(self):
         return all(
             self._owner(node) != self.primary.port and b"cluster_state:ok" in raw(node, "CLUSTER", "INFO")
             for node in self._nodes
@@ -190,14 +193,14 @@ class Cluster(Site):
         )
 
 
-class Database(RoutedSite):
-    login = "shop:secret@"
+class Database(RoutedDeployment):
+    credentials = "shop:secret@"
     node_timeout = 3.0
 
     def kill(self):
         self.server.crash()
 
-    def start_again(self):
+    def restart(self):
         self.server.start()
 
     def pause(self):
@@ -219,7 +222,7 @@ class Database(RoutedSite):
 
 
 class PostgreSQL(Database):
-    url, watcher_login = "postgresql://{}/shop", "admin@"
+    url, watcher_credentials = "postgresql://{}/shop", "admin@"
 
     def start_servers(self):
         self.server = self.enter_context(databases.PostgreSQL())
@@ -238,14 +241,14 @@ class PostgreSQL(Database):
 
     def promote(self):
         assert self.standbys[0].admin("SELECT pg_promote()") == [(True,)]
-        if self.server.process.poll() is None:  # it runs on, and must not wait for its former standby
+        if self.server.process.poll() is None:  # the old primary must not wait for its former standby
             self.server.configure("synchronous_standby_names", "")
 
     def set_password(self, password):
         self.server.admin(f"ALTER USER shop PASSWORD '{password}'")
 
-    def limit_clients(self, room):
-        self.server.admin(f"ALTER USER shop CONNECTION LIMIT {len(self.server.sessions()) + room}")
+    def limit_clients(self, free_slots):
+        self.server.admin(f"ALTER USER shop CONNECTION LIMIT {len(self.server.sessions()) + free_slots}")
 
     def lift_limit(self):
         self.server.admin("ALTER USER shop CONNECTION LIMIT -1")
@@ -266,7 +269,7 @@ class PostgreSQL(Database):
 
 
 class MariaDB(Database):
-    url, watcher_login = "mysql://{}/shop", "watcher:secret@"
+    url, watcher_credentials = "mysql://{}/shop", "watcher:secret@"
 
     def start_servers(self):
         self.server = self.enter_context(databases.MariaDB())
@@ -277,15 +280,15 @@ class MariaDB(Database):
     def set_password(self, password):
         self.server.admin(f"ALTER USER shop IDENTIFIED BY '{password}'")
 
-    def limit_clients(self, room):
-        limit = len(self.server.sessions()) + room
+    def limit_clients(self, free_slots):
+        limit = len(self.server.sessions()) + free_slots
         self.server.admin(f"ALTER USER shop WITH MAX_USER_CONNECTIONS {limit or -1}")  # 0 means no limit
 
     def lift_limit(self):
         self.server.admin("ALTER USER shop WITH MAX_USER_CONNECTIONS 1000")
 
 
-SITES = {
+DEPLOYMENTS = {
     "redis": Redis,
     "quorum": Quorum,
     "sentinel": Sentinel,
