@@ -14,7 +14,7 @@ def lock_type(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def anywhere(lock_type, engine_kind, nodes, actors):
+def any_deployment(lock_type, engine_kind, nodes, actors):
     """Like `deployment`, for the test's own ``lock_type``, on each kind of server."""
-    with Deployment(lock_type, engine_kind, list(nodes), classes=actors.classes) as made:
-        yield made
+    with Deployment(lock_type, engine_kind, list(nodes), classes=actors.classes) as deployment:
+        yield deployment

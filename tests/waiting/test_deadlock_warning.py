@@ -52,7 +52,9 @@ def account(actors, valkeys):
 
 
 @pytest.mark.parametrize("kind", LOCKS)
-def test_a_holder_behind_other_waiters_is_warned(actors, valkeys, account, warnings_of_wait, kind):
+def test_deadlock_warning_is_logged_for_a_holder_queued_behind_other_waiters(
+    actors, valkeys, account, warnings_of_wait, kind
+):
     held = LOCKS[kind](module_of(actors), urls_of(valkeys))
     caller = actors.new()
     assert caller.do(held.acquire)
@@ -64,7 +66,9 @@ def test_a_holder_behind_other_waiters_is_warned(actors, valkeys, account, warni
 
 
 @pytest.mark.parametrize("kind", ["RedLock", "FairLock", "write", "Semaphore", "MultiLock"])
-def test_a_wait_for_any_type_of_lock_is_covered(actors, valkeys, account, warnings_of_wait, kind):
+def test_deadlock_warning_is_logged_for_a_wait_on_any_lock_type(
+    actors, valkeys, account, warnings_of_wait, kind
+):
     wanted = LOCKS[kind](module_of(actors), urls_of(valkeys))
     caller = actors.new()
     assert caller.do(account.acquire)
@@ -92,7 +96,7 @@ def job_that_takes(request, actors, valkeys):
     return make
 
 
-def test_a_wait_inside_a_job_is_not_advised_to_use_a_multi_lock(
+def test_deadlock_warning_inside_a_job_does_not_suggest_a_multi_lock(
     actors, account, warnings_of_wait, job_that_takes
 ):
     job = SimpleNamespace(acquire=job_that_takes(account), release=lambda: None)
@@ -124,7 +128,7 @@ def test_the_members_of_a_multi_lock_cause_no_warning(actors, valkeys, warnings_
 @pytest.mark.optional
 @pytest.mark.gate
 @pytest.mark.parametrize("engine_kind", ["pure"])
-def test_sql_locks_are_covered(actors, postgresql, warnings_of_wait):  # noqa: F811
+def test_deadlock_warning_is_logged_for_sql_locks(actors, postgresql, warnings_of_wait):  # noqa: F811
     held, wanted = (module_of(actors, ".sql").Lock(postgresql.url, name, timeout=3000) for name in "ab")
     caller = actors.new()
     assert caller.do(held.acquire)

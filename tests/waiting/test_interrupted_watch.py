@@ -13,14 +13,18 @@ def test_an_interrupt_leaks_no_listener(valkey, engine_kind, method):
     raw(valkey, "SET", "name", "rival")
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, waiting=method, blocking_timeout=0.05)
 
-    def places():
-        with Interrupt() as nowhere:
+    def interrupt_points():
+        with Interrupt() as recorder:
             assert not lock.acquire()
-        return [at for at in nowhere.seen if at[0].co_qualname in ("KeyWatch.open", "Listener.__init__")]
+        return [
+            location
+            for location in recorder.seen
+            if location[0].co_qualname in ("KeyWatch.open", "Listener.__init__")
+        ]
 
     interrupts = 0
-    for place in eventually(places):
-        interrupts += run_with_interrupt(place, lock.acquire)
-        assert not dispatcher_for(lock._lock_engine, "queue").listeners, place
-        assert not dispatcher_for(lock._lock_engine, "tracking").listeners, place
+    for point in eventually(interrupt_points):
+        interrupts += run_with_interrupt(point, lock.acquire)
+        assert not dispatcher_for(lock._lock_engine, "queue").listeners, point
+        assert not dispatcher_for(lock._lock_engine, "tracking").listeners, point
     assert interrupts

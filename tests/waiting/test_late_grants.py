@@ -12,14 +12,14 @@ from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 BEYOND_A_LEASE = 31  # seconds
 
 
-def run(story):
-    async def and_close():
+def run(scenario):
+    async def run_and_close():
         try:
-            await story
+            await scenario
         finally:
             await redbolt.asyncio.close()
 
-    asyncio.run(and_close())
+    asyncio.run(run_and_close())
 
 
 async def hand_off_to(lock, call):
@@ -41,7 +41,7 @@ def test_a_task_waits_again_if_another_client_has_taken_its_expired_lease(engine
         async with lock:
             return lock.held, raw(valkey, "GET", "name") == lock.lease.token
 
-    async def story():
+    async def scenario():
         task = await hand_off_to(lock, block())
         clock(BEYOND_A_LEASE)
         raw(valkey, "SET", "name", "another client")
@@ -52,24 +52,24 @@ def test_a_task_waits_again_if_another_client_has_taken_its_expired_lease(engine
         assert raw(valkey, "GETDEL", "name") == b"another client"
         assert await task == (True, True)
 
-    run(story())
+    run(scenario())
     assert not losses
 
 
-def test_an_acquire_whose_time_is_over_returns_false_and_deletes_its_token(engine_kind, valkey, clock):
+def test_expired_hand_off_after_the_timeout_returns_false_and_deletes_the_token(engine_kind, valkey, clock):
     lock = redbolt.asyncio.Lock(valkey.url, "name", engine=engine_kind)
 
     async def try_for_a_while():
         return await lock.acquire(blocking_timeout=BEYOND_A_LEASE - 1), lock.lease
 
-    async def story():
+    async def scenario():
         task = await hand_off_to(lock, try_for_a_while())
         assert raw(valkey, "EXISTS", "name")
         clock(BEYOND_A_LEASE)
         assert await task == (False, None)
         await asyncio.to_thread(eventually, lambda: not raw(valkey, "EXISTS", "name"))
 
-    run(story())
+    run(scenario())
 
 
 def test_an_update_reads_again_after_its_lease_has_expired(engine_kind, valkey, clock):
@@ -80,14 +80,14 @@ def test_an_update_reads_again_after_its_lease_has_expired(engine_kind, valkey, 
         tx["stock"] = left = int(tx["stock"]) - 1
         return left
 
-    async def story():
+    async def scenario():
         task = await hand_off_to(lock, lock.update(sell, "stock"))
         clock(BEYOND_A_LEASE)
         raw(valkey, "DEL", "name")
         raw(valkey, "SET", "stock", "5")
         assert await task == 4
 
-    run(story())
+    run(scenario())
     assert raw(valkey, "GET", "stock") == b"4"
 
 
@@ -117,18 +117,16 @@ def test_a_lease_that_expires_during_the_second_request_of_a_fence_is_replaced(
 
     monkeypatch.setattr(acquire, "store_fence_on_quorum", agree_and_stall)
 
-    async def story():
+    async def scenario():
         async with lock:
             assert lock.held
             assert lock.lease.renewed == renew
             assert lock.lease.fence > numbers[0]
 
-    run(story())
+    run(scenario())
 
 
-def test_a_thread_that_was_stopped_after_its_first_attempt_does_not_take_the_grant(
-    engine_kind, valkey, clock
-):
+def test_thread_rejects_a_grant_that_expired_while_it_was_paused(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind)
     steps = lock._lock_steps
     lease = steps.new_lease(lock)

@@ -25,7 +25,7 @@ from tests.support.tasks import ProxiedAsyncDeployment
 SECOND = 1_000_000_000
 
 
-def said(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
+def outage_messages(caplog: pytest.LogCaptureFixture, level: int) -> list[str]:
     """The messages about outages that were logged at that level."""
     return [
         record.getMessage()
@@ -42,48 +42,48 @@ def log(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_one_waiter_speaks_for_all(
+def test_outage_is_logged_once_for_all_waiters(
     engine_kind: str, valkeys: LocalNodes, lock_type: str, log: pytest.LogCaptureFixture
 ) -> None:
     """One warning covers threads in the queue, threads outside it and tasks."""
 
     async def work() -> bool:
-        async with cut.lock(local_queue=False, renew=False):
+        async with proxied.lock(local_queue=False, renew=False):
             return True
 
-    with ProxiedAsyncDeployment(lock_type, engine_kind, list(valkeys)) as cut:
-        cut.disconnect()
+    with ProxiedAsyncDeployment(lock_type, engine_kind, list(valkeys)) as proxied:
+        proxied.disconnect()
         began = time.monotonic()
-        locks = [cut.thread_lock(local_queue=number % 2 == 0) for number in range(6)]
+        locks = [proxied.thread_lock(local_queue=number % 2 == 0) for number in range(6)]
         waiting = [InBackground(lambda lock=lock: take_and_release(lock)) for lock in locks]  # type: ignore[misc]
         tasks = InBackground(lambda: asyncio.run(work()))
-        eventually(lambda: said(log, logging.WARNING), 5, "it is said")
+        eventually(lambda: outage_messages(log, logging.WARNING), 5, "it is said")
         assert time.monotonic() - began >= 1
         time.sleep(0.5)
-        assert not said(log, logging.INFO)
-        cut.clear_faults()
-        assert all(one.result().granted for one in waiting)
+        assert not outage_messages(log, logging.INFO)
+        proxied.clear_faults()
+        assert all(waiter.result().granted for waiter in waiting)
         assert tasks.result()
-    (warning,) = said(log, logging.WARNING)
+    (warning,) = outage_messages(log, logging.WARNING)
     assert re.match(
         r"still waiting for lock 'name': its servers have been unavailable for [1-9] s \(", warning
     )
-    for url in cut.urls:
+    for url in proxied.urls:
         assert redbolt.Node.from_url(url).address in warning
-    assert said(log, logging.INFO) == ["the servers of lock 'name' are available again"]
+    assert outage_messages(log, logging.INFO) == ["the servers of lock 'name' are available again"]
 
 
 def test_a_short_outage_is_not_logged(
     engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
 ) -> None:
-    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as cut:
-        cut.disconnect()
-        waiting = InBackground(lambda: take_and_release(cut.thread_lock()))
+    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as proxied:
+        proxied.disconnect()
+        waiting = InBackground(lambda: take_and_release(proxied.thread_lock()))
         time.sleep(0.3)
-        cut.clear_faults()
+        proxied.clear_faults()
         assert waiting.result().granted
-    assert not said(log, logging.WARNING)
-    assert not said(log, logging.INFO)
+    assert not outage_messages(log, logging.WARNING)
+    assert not outage_messages(log, logging.INFO)
 
 
 @pytest.mark.slow
@@ -99,7 +99,7 @@ def test_outage_messages_have_one_line_and_no_password(
                 redbolt.Lock(url, name, 10, engine=engine_kind).acquire(blocking_timeout=2.5)
             else:
                 asyncio.run(TaskLock(url, name, 10, engine=engine_kind).acquire(blocking_timeout=2.5))
-    (warning,) = said(log, logging.WARNING)
+    (warning,) = outage_messages(log, logging.WARNING)
     for text in (warning, str(caught.value)):
         assert "'order\\n2026-12-20 CRITICAL \\x1b[31mforged'" in text
         assert "LOADING" in text
@@ -109,22 +109,22 @@ def test_outage_messages_have_one_line_and_no_password(
 
 
 @pytest.mark.slow
-def test_many_short_waits_in_a_row(
+def test_many_short_waits_during_an_outage_log_one_warning(
     engine_kind: str, valkeys: LocalNodes, log: pytest.LogCaptureFixture
 ) -> None:
     """Many short waits log as much as a single long one."""
-    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as cut:
-        cut.disconnect()
+    with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as proxied:
+        proxied.disconnect()
         for _ in range(10):
             with pytest.raises(NodesUnavailable):
-                cut.thread_lock().acquire(blocking_timeout=0.2)
-    assert len(said(log, logging.WARNING)) == 1
+                proxied.thread_lock().acquire(blocking_timeout=0.2)
+    assert len(outage_messages(log, logging.WARNING)) == 1
 
 
 # ---- when a message is logged ----
 
 
-def test_one_warning_a_minute() -> None:
+def test_long_outage_logs_one_warning_per_minute() -> None:
     outage = Outage()
     warned = [now for now in range(0, 200) if outage.note_fault(now * SECOND, now * SECOND)]
     assert warned == [1, 61, 121, 181]
@@ -132,7 +132,7 @@ def test_one_warning_a_minute() -> None:
     assert not outage.end(200 * SECOND), "one says it"
 
 
-def test_servers_that_come_and_go() -> None:
+def test_flapping_servers_log_at_most_one_warning_per_minute() -> None:
     """The next outage has its own start time, and logs no other warning within the minute."""
     outage = Outage()
     assert [outage.note_fault(now * SECOND, now * SECOND) for now in (0, 2)] == [False, True]
@@ -160,10 +160,10 @@ def test_a_fault_long_after_the_previous_one_starts_a_new_outage() -> None:
         (b"it's", '"it\'s"'),
     ],
 )
-def test_names_in_texts(key: bytes, shown: str) -> None:
+def test_lock_names_are_quoted_and_escaped_in_messages(key: bytes, shown: str) -> None:
     assert quoted(key) == shown
 
 
-def test_texts_from_elsewhere() -> None:
+def test_one_line_escapes_control_characters() -> None:
     assert sanitize_for_log("no answer within 50 ms") == "no answer within 50 ms"
     assert sanitize_for_log("a\r\nb\x1b[0m\u2028é") == r"a\r\nb\x1b[0m\u2028é"

@@ -1,4 +1,4 @@
-"""Waiters behind a task whose event loop is blocked do not sleep beside a free lock."""
+"""Waiters behind a task whose event loop is blocked do not keep sleeping while the lock is free."""
 
 import asyncio
 import threading
@@ -14,7 +14,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.lock_uses import enter_and_exit_async
 from tests.support.timing_checks import timing_check
 
-LIMIT = 5 * SLACK  # seconds; far less than a lease
+TIMEOUT = 5 * SLACK  # seconds; far less than a lease
 
 
 @pytest.fixture
@@ -22,17 +22,17 @@ def thread_lock(engine_kind, valkey):
     return redbolt.Lock(valkey.url, "name", engine=engine_kind)
 
 
-def visit_in_thread(lock):
+def use_in_thread(lock):
     with lock:
         return lock.held
 
 
 @contextmanager
 def tasks_of_a_blocked_loop(lock, background):
-    """Three tasks wait, and their loop is blocked during the block. They get their turns afterwards."""
+    """Queue three tasks, and block their event loop during the ``with`` block. They acquire afterwards."""
     is_blocked, may_go_on = threading.Event(), threading.Event()
 
-    async def visits():
+    async def use_in_tasks():
         return await asyncio.gather(*[enter_and_exit_async(lock) for _ in range(3)])
 
     def block():
@@ -40,33 +40,33 @@ def tasks_of_a_blocked_loop(lock, background):
         may_go_on.wait()
 
     with closing(LoopThread()) as loop:
-        tasks = background.submit(loop.do, visits())
+        tasks = background.submit(loop.do, use_in_tasks())
         eventually(lambda: len(lock._wait_queue.waiters) == 3)
         loop.call_in_loop(block)
         try:
-            assert is_blocked.wait(LIMIT)
+            assert is_blocked.wait(TIMEOUT)
             yield
         finally:
             may_go_on.set()
-        assert tasks.result(LIMIT) == [True] * 3
+        assert tasks.result(TIMEOUT) == [True] * 3
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("caller", ["thread", "task"])
-def test_a_waiter_passes_a_blocked_loop_within_two_seconds(
+def test_waiter_overtakes_the_tasks_of_a_blocked_loop_within_two_seconds(
     valkey, thread_lock, task_lock, background, caller
 ):
     raw(valkey, "SET", "name", "another client", "PX", 30_000)
 
     with closing(LoopThread()) as other_loop, tasks_of_a_blocked_loop(task_lock, background):
         if caller == "thread":
-            waiter = background.submit(visit_in_thread, thread_lock)
+            waiter = background.submit(use_in_thread, thread_lock)
         else:
             waiter = background.submit(other_loop.do, enter_and_exit_async(task_lock))
         raw(valkey, "DEL", "name")
         freed = time.monotonic()
 
-        assert waiter.result(LIMIT)
+        assert waiter.result(TIMEOUT)
         with timing_check():
             assert time.monotonic() - freed < 2
 
@@ -76,27 +76,29 @@ def test_a_lease_that_was_handed_to_a_blocked_task_is_taken_back(thread_lock, ta
 
     with tasks_of_a_blocked_loop(task_lock, background):
         thread_lock.release()
-        assert thread_lock.acquire(blocking_timeout=LIMIT)
+        assert thread_lock.acquire(blocking_timeout=TIMEOUT)
         assert thread_lock.owned()
         thread_lock.release()
 
 
-def test_the_next_waiter_looks_out_when_one_has_given_up(valkey, task_lock, background):
+def test_next_waiter_detects_a_blocked_loop_after_the_previous_waiter_times_out(
+    valkey, task_lock, background
+):
     raw(valkey, "SET", "name", "another client", "PX", 30_000)
 
     async def two_waiters():
-        return await asyncio.gather(task_lock.acquire(blocking_timeout=0.1), visit_after_it())
+        return await asyncio.gather(task_lock.acquire(blocking_timeout=0.1), second_waiter())
 
-    async def visit_after_it():
+    async def second_waiter():
         await asyncio.sleep(0.05)
         raw(valkey, "DEL", "name")
         return await enter_and_exit_async(task_lock)
 
     with closing(LoopThread()) as other_loop, tasks_of_a_blocked_loop(task_lock, background):
-        assert background.submit(other_loop.do, two_waiters()).result(LIMIT) == [False, True]
+        assert background.submit(other_loop.do, two_waiters()).result(TIMEOUT) == [False, True]
 
 
-def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lock, background, clock):
+def test_task_of_a_running_loop_keeps_its_queue_position(valkey, thread_lock, task_lock, background, clock):
     raw(valkey, "SET", "name", "another client", "PX", 30_000)
     queue = task_lock._wait_queue
 
@@ -104,7 +106,7 @@ def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lo
         task = background.submit(loop.do, enter_and_exit_async(task_lock))
         eventually(lambda: queue.waiters)
         waiters = queue.front(None)
-        thread = background.submit(visit_in_thread, thread_lock)
+        thread = background.submit(use_in_thread, thread_lock)
         eventually(lambda: len(queue.waiters) == 2)
 
         for _ in range(10):
@@ -113,5 +115,5 @@ def test_a_task_of_a_loop_that_runs_keeps_its_place(valkey, thread_lock, task_lo
         assert queue.front(1) == waiters
 
         raw(valkey, "DEL", "name")
-        assert task.result(LIMIT)
-        assert thread.result(LIMIT)
+        assert task.result(TIMEOUT)
+        assert thread.result(TIMEOUT)

@@ -38,13 +38,13 @@ from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 from tests.support.waiters import Waiters
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 """Seconds that a slow machine may add."""
-SOON = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
+MAX_WAKE_DELAY = 1.0 * SLACK
+"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
 
 
-only = pytest.mark.parametrize
+parametrize = pytest.mark.parametrize
 
 
 # ---- the methods of waiting ----
@@ -52,96 +52,98 @@ only = pytest.mark.parametrize
 
 @pytest.mark.gate
 @each_api_and_loop
-def test_a_waiter_is_notified_of_a_release(anywhere: Deployment) -> None:
-    lock = anywhere.lock()
+def test_a_waiter_is_notified_of_a_release(any_deployment: Deployment) -> None:
+    lock = any_deployment.lock()
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "not waited yet")
     for number in range(8):
-        anywhere.take(token=f"token {number}")
-        waiting = anywhere.waiter(lock)
-        freed = anywhere.free(publish=False)
+        any_deployment.take(token=f"token {number}")
+        waiting = any_deployment.waiter(lock)
+        freed = any_deployment.free(publish=False)
         outcome = waiting.result()
         assert outcome.granted
-        assert outcome.at - freed < SOON
+        assert outcome.at - freed < MAX_WAKE_DELAY
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "the best that there is")
 
 
-def test_a_lock_that_changes_hands_is_got_in_the_end(anywhere: Deployment) -> None:
-    """Other clients acquire it first a few times."""
-    anywhere.take()
-    waiting = anywhere.waiter()
+def test_waiter_acquires_after_the_lock_changes_holders_several_times(any_deployment: Deployment) -> None:
+    """Other clients acquire the lock first a few times."""
+    any_deployment.take()
+    waiting = any_deployment.waiter()
     for number in range(5):
-        ttl_query_count = anywhere.ttl_query_count()
-        anywhere.take(token=f"token {number}")
+        ttl_query_count = any_deployment.ttl_query_count()
+        any_deployment.take(token=f"token {number}")
         eventually(
-            lambda ttl_query_count=ttl_query_count: anywhere.ttl_query_count() > ttl_query_count,
+            lambda ttl_query_count=ttl_query_count: any_deployment.ttl_query_count() > ttl_query_count,
             what="it listens again",
         )  # type: ignore[misc]
-    freed = anywhere.free(publish=False)
-    assert waiting.result().at - freed < SOON
+    freed = any_deployment.free(publish=False)
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
 @each_api_and_loop
-@only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_release_is_published(anywhere: Deployment) -> None:
-    anywhere.take()
-    lock = anywhere.lock(waiting="channel")
-    waiting = anywhere.waiter(lock)
-    anywhere.renew()  # nothing is published for that
-    freed = anywhere.free()
+@parametrize("lock_type", ["ReentrantLock"], indirect=True)
+def test_channel_waiter_is_woken_by_a_published_release(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    lock = any_deployment.lock(waiting="channel")
+    waiting = any_deployment.waiter(lock)
+    any_deployment.renew()  # a renewal publishes nothing
+    freed = any_deployment.free()
     outcome = waiting.result()
     assert outcome.granted
-    assert outcome.at - freed < SOON
+    assert outcome.at - freed < MAX_WAKE_DELAY
     assert (lock.waiting, lock.waiting.reason) == ("channel", "it was asked for")
 
 
 @pytest.mark.timing
-@only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(anywhere: Deployment) -> None:
-    anywhere.take(ttl_ms=400)
-    waiting = anywhere.waiter(anywhere.lock(waiting="channel"))
-    anywhere.free(publish=False)
+@parametrize("lock_type", ["ReentrantLock"], indirect=True)
+def test_a_release_that_was_not_published_is_found_at_the_end_of_the_lease(
+    any_deployment: Deployment,
+) -> None:
+    any_deployment.take(ttl_ms=400)
+    waiting = any_deployment.waiter(any_deployment.lock(waiting="channel"))
+    any_deployment.free(publish=False)
     outcome = waiting.result()
     assert outcome.granted
     with timing_check():
-        assert outcome.took < 0.4 + E
+        assert outcome.took < 0.4 + TOLERANCE
 
 
 @each_api
-def test_polling(anywhere: Deployment) -> None:
-    anywhere.take()
-    lock = anywhere.lock(waiting="polling", sleep=0.03)
+def test_polling_waiter_acquires_without_tracking_or_subscribing(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    lock = any_deployment.lock(waiting="polling", sleep=0.03)
     waiting = InBackground(lambda: take_and_release(lock))
     tries = ("SET", "EVALSHA", "EVAL")
-    first = anywhere.in_order()[0]
+    first = any_deployment.in_order()[0]
     before = command_calls(first, *tries)
     eventually(lambda: command_calls(first, *tries) >= before + 5)
     assert command_calls(first, "SUBSCRIBE", "CLIENT|TRACKING") == 0
     assert lock.waiting == "polling"
-    freed = anywhere.free()
-    assert waiting.result().at - freed < 0.03 + SOON
+    freed = any_deployment.free()
+    assert waiting.result().at - freed < 0.03 + MAX_WAKE_DELAY
 
 
-def test_polling_keeps_its_pace(anywhere: Deployment) -> None:
-    anywhere.take()
+def test_polling_rate_is_limited_by_the_sleep_option(any_deployment: Deployment) -> None:
+    any_deployment.take()
     started = time.monotonic()
-    assert not anywhere.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
-    most = 2 * (time.monotonic() - started) / 0.05 + 12  # each pause is random, between 0 and ``sleep``
-    for server in anywhere.servers:
-        assert command_calls(server, "SET", "EVALSHA") - anywhere.writes <= most
+    assert not any_deployment.lock(waiting="polling", sleep=0.05).acquire(blocking_timeout=0.5)
+    max_attempts = 2 * (time.monotonic() - started) / 0.05 + 12  # each backoff is random, up to ``sleep``
+    for server in any_deployment.servers:
+        assert command_calls(server, "SET", "EVALSHA") - any_deployment.writes <= max_attempts
         assert command_calls(server, "SUBSCRIBE", "CLIENT|TRACKING") == 0
 
 
-def test_tracking_that_was_asked_for(anywhere: Deployment) -> None:
-    anywhere.take()
-    lock = anywhere.lock(waiting="tracking")
-    waiting = anywhere.waiter(lock)
-    freed = anywhere.free(publish=False)
-    assert waiting.result().at - freed < SOON
+def test_forced_tracking_is_used_and_reported(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    lock = any_deployment.lock(waiting="tracking")
+    waiting = any_deployment.waiter(lock)
+    freed = any_deployment.free(publish=False)
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
     assert (lock.waiting, lock.waiting.reason) == ("tracking", "it was asked for")
 
 
-@only("way", ["", "channels", "TRACKING", "poll", 5, b"polling"])
-def test_a_way_that_does_not_exist(engine_kind: str, valkey: LocalNode, way: Any) -> None:
+@parametrize("method", ["", "channels", "TRACKING", "poll", 5, b"polling"])
+def test_unknown_waiting_method_is_rejected(engine_kind: str, valkey: LocalNode, method: Any) -> None:
     makers: list[Callable[..., object]] = [
         lambda **options: Lock(valkey.url, NAME, **options),
         lambda **options: RedLock([valkey.url], NAME, **options),
@@ -151,10 +153,10 @@ def test_a_way_that_does_not_exist(engine_kind: str, valkey: LocalNode, way: Any
         with pytest.raises(
             ValueError, match="waiting must be None or one of queue, tracking, channel, polling, not"
         ):
-            make(engine=engine_kind, waiting=way)
+            make(engine=engine_kind, waiting=method)
 
 
-def test_a_plain_lock_has_no_channel(engine_kind: str, valkey: LocalNode) -> None:
+def test_plain_lock_rejects_waiting_by_channel(engine_kind: str, valkey: LocalNode) -> None:
     for make in (
         lambda: Lock(valkey.url, NAME, engine=engine_kind, waiting="channel"),
         lambda: RedLock([valkey.url], NAME, engine=engine_kind, waiting="channel"),
@@ -167,9 +169,11 @@ def test_a_plain_lock_has_no_channel(engine_kind: str, valkey: LocalNode) -> Non
 
 
 @each_api
-@only("limit", SERVER_LIMITATIONS)
-def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors: Actors, limit: str) -> None:
-    with LimitedServer(SERVER_LIMITATIONS[limit][0]) as server:
+@parametrize("limitation", SERVER_LIMITATIONS)
+def test_a_plain_lock_polls_where_there_is_no_tracking(
+    engine_kind: str, actors: Actors, limitation: str
+) -> None:
+    with LimitedServer(SERVER_LIMITATIONS[limitation][0]) as server:
         lock = actors.classes.Lock(server.node.url, NAME, 10, sleep=0.02, engine=engine_kind)
         waiting = InBackground(lambda: take_and_release(lock))
         eventually(lambda: lock.waiting == "polling")
@@ -181,7 +185,7 @@ def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors:
         outcome = waiting.result()
         assert outcome.granted
         connections = len(server.node.peers)
-        assert connections <= 4  # it does not try to track again and again
+        assert connections <= 4  # the waiter does not keep retrying tracking
         server.taken = True
         assert not lock.acquire(blocking_timeout=0.1)
         assert len(server.node.peers) <= connections + 2
@@ -192,18 +196,18 @@ def test_a_plain_lock_polls_where_there_is_no_tracking(engine_kind: str, actors:
 
 
 @each_api
-@only("limit", SERVER_LIMITATIONS)
+@parametrize("limitation", SERVER_LIMITATIONS)
 def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(
-    engine_kind: str, actors: Actors, limit: str
+    engine_kind: str, actors: Actors, limitation: str
 ) -> None:
-    background, has_channels = SERVER_LIMITATIONS[limit]
+    background, has_channels = SERVER_LIMITATIONS[limitation]
     with LimitedServer(background) as server:
         lock = actors.classes.ReentrantLock(
             server.node.url, NAME, 10, sleep=60 if has_channels else 0.02, engine=engine_kind
         )
         waiting = InBackground(lambda: take_and_release(lock))
-        way = "channel" if has_channels else "polling"
-        eventually(lambda: lock.waiting == way)
+        method = "channel" if has_channels else "polling"
+        eventually(lambda: lock.waiting == method)
         assert "does not know or permit waiting by" in lock.waiting.reason
         if has_channels:
             eventually(lambda: server.subscribers and len(server.node.received("PTTL")) > 0)
@@ -213,17 +217,17 @@ def test_a_reentrant_lock_without_tracking_uses_the_channel_or_polls(
         freed = time.monotonic()
         outcome = waiting.result()
         assert outcome.granted
-        assert outcome.at - freed < SOON
-        assert lock.waiting == way
+        assert outcome.at - freed < MAX_WAKE_DELAY
+        assert lock.waiting == method
 
 
 @each_api
-@only("limit", SERVER_LIMITATIONS)
-@only("forced", ["tracking", "channel"])
-def test_a_way_that_was_asked_for_and_is_not_there(
-    engine_kind: str, actors: Actors, limit: str, forced: str
+@parametrize("limitation", SERVER_LIMITATIONS)
+@parametrize("forced", ["tracking", "channel"])
+def test_forced_waiting_method_raises_if_the_server_lacks_it(
+    engine_kind: str, actors: Actors, limitation: str, forced: str
 ) -> None:
-    background, has_channels = SERVER_LIMITATIONS[limit]
+    background, has_channels = SERVER_LIMITATIONS[limitation]
     if forced == "channel" and has_channels:
         pytest.skip("the error for an unsupported waiting='channel' does not apply to a server with pub/sub")
     with LimitedServer(background) as server:
@@ -237,7 +241,7 @@ def test_a_way_that_was_asked_for_and_is_not_there(
         assert lock.acquire(blocking=False) is False  # the method does not matter without waiting
 
 
-def test_many_nodes_poll_only_if_none_can_track(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_redlock_polls_only_if_no_node_supports_tracking(engine_kind: str, valkeys: LocalNodes) -> None:
     """If only some of the nodes support tracking, the waiter listens to those."""
     with ExitStack() as stack:
         limited = [stack.enter_context(LimitedServer(SERVER_LIMITATIONS["no TRACKING"][0])) for _ in range(3)]
@@ -255,39 +259,43 @@ def test_many_nodes_poll_only_if_none_can_track(engine_kind: str, valkeys: Local
             limited[0].taken = False
             freed = time.monotonic()
             other_client.ask(["DEL", NAME])
-            assert waiting.result().at - freed < SOON
+            assert waiting.result().at - freed < MAX_WAKE_DELAY
             assert lock.waiting == "tracking"
 
 
 ACL = {
-    # missing rights, and how a plain lock and a reentrant one wait without them
+    # denied permissions, and how a plain lock and a reentrant lock wait without them
     "-client|tracking": ("polling", "channel"),
     "-client": ("polling", "channel"),
     "-client|tracking -subscribe": ("polling", "polling"),
 }
 
 
-@only("rights", ACL)
-@only("lock_type", ["Lock", "ReentrantLock"], indirect=True)
-def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, rights: str) -> None:
-    raw(node, "ACL", "SETUSER", "amy", "reset", "on", ">hers", "~*", "&*", "+@all", *rights.split())
-    way = ACL[rights][lock_type == "ReentrantLock"]
-    with Deployment(lock_type, engine_kind, [node], [node.url.replace("//", "//amy:hers@")]) as anywhere:
-        anywhere.take()
-        lock = anywhere.lock(sleep=0.02 if way == "polling" else 60)
+@parametrize("permissions", ACL)
+@parametrize("lock_type", ["Lock", "ReentrantLock"], indirect=True)
+def test_waiter_falls_back_if_the_user_lacks_the_tracking_permission(
+    engine_kind: str, lock_type: str, node: LocalNode, permissions: str
+) -> None:
+    raw(node, "ACL", "SETUSER", "amy", "reset", "on", ">hers", "~*", "&*", "+@all", *permissions.split())
+    method = ACL[permissions][lock_type == "ReentrantLock"]
+    with Deployment(
+        lock_type, engine_kind, [node], [node.url.replace("//", "//amy:hers@")]
+    ) as any_deployment:
+        any_deployment.take()
+        lock = any_deployment.lock(sleep=0.02 if method == "polling" else 60)
         waiting = InBackground(lambda: take_and_release(lock))
-        eventually(lambda: lock.waiting == way)
-        if way == "channel":
-            eventually(lambda: anywhere.ttl_query_count() > 0)
+        eventually(lambda: lock.waiting == method)
+        if method == "channel":
+            eventually(lambda: any_deployment.ttl_query_count() > 0)
         assert "does not know or permit" in lock.waiting.reason
-        freed = anywhere.free()
+        freed = any_deployment.free()
         outcome = waiting.result()
         assert outcome.granted
-        assert outcome.at - freed < SOON
-        if "client" in rights:
-            anywhere.take()
-            forced = anywhere.lock("forced", waiting="tracking")
-            anywhere.take(name="forced")
+        assert outcome.at - freed < MAX_WAKE_DELAY
+        if "client" in permissions:
+            any_deployment.take()
+            forced = any_deployment.lock("forced", waiting="tracking")
+            any_deployment.take(name="forced")
             with pytest.raises(SetupError):
                 InBackground(forced.acquire).result()
 
@@ -297,23 +305,23 @@ def test_a_user_who_may_not(engine_kind: str, lock_type: str, node: LocalNode, r
 
 @pytest.mark.slow
 @pytest.mark.timing
-def test_who_waits_does_little(anywhere: Deployment) -> None:
-    anywhere.take(ttl_ms=60_000)
+def test_idle_waiter_uses_few_commands_and_little_cpu(any_deployment: Deployment) -> None:
+    any_deployment.take(ttl_ms=60_000)
     with (
         program(
             "waits",
             "work",
-            lock_type=anywhere.lock_type,
-            urls=anywhere.urls,
-            engine_kind=anywhere.engine_kind,
+            lock_type=any_deployment.lock_type,
+            urls=any_deployment.urls,
+            engine_kind=any_deployment.engine_kind,
         ) as process,
-        ExitStack() as all_,
+        ExitStack() as stack,
     ):
         assert process.stdout is not None
         expect(process, "waiting")
-        eventually(lambda: anywhere.ttl_query_count() > 0, 10)
-        eventually(lambda: all(command_calls(server, "TYPE") for server in anywhere.servers[-1:]))
-        monitors = [all_.enter_context(Monitor(server)) for server in anywhere.servers]
+        eventually(lambda: any_deployment.ttl_query_count() > 0, 10)
+        eventually(lambda: all(command_calls(server, "TYPE") for server in any_deployment.servers[-1:]))
+        monitors = [stack.enter_context(Monitor(server)) for server in any_deployment.servers]
         send_line(process)
         before, _ = json.loads(process.stdout.readline())
         time.sleep(2)
@@ -322,9 +330,9 @@ def test_who_waits_does_little(anywhere: Deployment) -> None:
         assert not done
         with timing_check():
             for monitor in monitors:
-                assert len([words for words in monitor.seen() if words[0][0] != "."]) <= 6
+                assert len([argv for argv in monitor.seen() if argv[0][0] != "."]) <= 6
             assert after - before < 0.02 * SLACK
-        anywhere.free()
+        any_deployment.free()
 
         def is_done() -> bool:
             send_line(process)
@@ -341,56 +349,56 @@ RENEWALS: dict[str, list[str | int]] = {
 }
 
 
-def test_a_rare_renewal_costs_one_query(anywhere, clock):
-    anywhere.take()
-    waiting = anywhere.waiter()
+def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, clock):
+    any_deployment.take()
+    waiting = any_deployment.waiter()
     for number in range(4):
         clock(0.11)
-        ttl_query_count, tries = stable_count(anywhere.ttl_query_count), attempts(anywhere)
-        anywhere.renew()
-        eventually(lambda ttl_query_count=ttl_query_count: anywhere.ttl_query_count() > ttl_query_count)
-        assert number < 2 or attempts(anywhere) == tries
-    freed = anywhere.free()
-    assert waiting.result().at - freed < SOON
+        ttl_query_count, tries = stable_count(any_deployment.ttl_query_count), attempts(any_deployment)
+        any_deployment.renew()
+        eventually(lambda ttl_query_count=ttl_query_count: any_deployment.ttl_query_count() > ttl_query_count)
+        assert number < 2 or attempts(any_deployment) == tries
+    freed = any_deployment.free()
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
-@only("renewal", RENEWALS)
-def test_attempts_are_rate_limited_during_frequent_renewals(anywhere: Deployment, renewal: str) -> None:
+@parametrize("renewal", RENEWALS)
+def test_attempts_are_rate_limited_during_frequent_renewals(any_deployment: Deployment, renewal: str) -> None:
     """After a change that is not a release, the next attempt and query come 2 ms later at the earliest."""
-    anywhere.take()
-    if anywhere.lock_type == "ReentrantLock" and renewal != "life":
+    any_deployment.take()
+    if any_deployment.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("a ReentrantLock's hash cannot be renewed with SET")
-    if b"-" in anywhere.other_client.ask(RENEWALS[renewal])[0][:1]:
+    if b"-" in any_deployment.other_client.ask(RENEWALS[renewal])[0][:1]:
         pytest.skip("this Redis version cannot renew a key with SET IFEQ")
-    waiting = anywhere.waiter(anywhere.lock(waiting="tracking"))
+    waiting = any_deployment.waiter(any_deployment.lock(waiting="tracking"))
     time.sleep(0.1)
-    anywhere.other_client.ask(["CONFIG", "RESETSTAT"])
+    any_deployment.other_client.ask(["CONFIG", "RESETSTAT"])
     started, count = time.monotonic(), 0
     while time.monotonic() < started + 0.5:
-        anywhere.other_client.ask(*[RENEWALS[renewal]] * 20)
+        any_deployment.other_client.ask(*[RENEWALS[renewal]] * 20)
         count += 20
     took = time.monotonic() - started
-    for server in anywhere.servers:
+    for server in any_deployment.servers:
         sent = command_calls(server, "PTTL", "SET", "EVALSHA", "EVAL") - count * (renewal != "life")
         assert sent < 2 * took / 0.002 * 1.1 + 20
-    freed = anywhere.free()
-    assert waiting.result().at - freed < SOON
+    freed = any_deployment.free()
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
-def attempts(anywhere):
+def attempts(any_deployment):
     """How many attempts each server has received."""
-    names = ("EXISTS",) if anywhere.lock_type == "ReentrantLock" else ("SET",)
-    return [command_calls(server, *names) for server in anywhere.servers]
+    names = ("EXISTS",) if any_deployment.lock_type == "ReentrantLock" else ("SET",)
+    return [command_calls(server, *names) for server in any_deployment.servers]
 
 
 # ---- the arguments of `acquire`, and the deadline ----
 
 
-def test_acquire_arguments_set_the_sleep_and_the_token(anywhere: Deployment) -> None:
-    anywhere.take()
-    lock = anywhere.lock(waiting="polling", sleep=60)
+def test_acquire_arguments_set_the_sleep_and_the_token(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    lock = any_deployment.lock(waiting="polling", sleep=60)
     tries = ("SET", "EVALSHA")
-    first = anywhere.servers[0]
+    first = any_deployment.servers[0]
 
     def use() -> bool:
         assert lock.acquire(sleep=0.02, token="mine")
@@ -402,67 +410,72 @@ def test_acquire_arguments_set_the_sleep_and_the_token(anywhere: Deployment) -> 
     waiting = InBackground(use)
     before = command_calls(first, *tries)
     eventually(lambda: command_calls(first, *tries) > before + 4)
-    anywhere.free()
+    any_deployment.free()
     assert waiting.result()
 
 
-NOISES: dict[str, Callable[[Deployment, int], object]] = {
-    "renewals": lambda anywhere, number: anywhere.renew(20_000 + number),
-    "new holders": lambda anywhere, number: anywhere.take(token=f"token {number}"),
-    "quiet": lambda anywhere, number: time.sleep(0.05),
+WAKE_UP_SOURCES: dict[str, Callable[[Deployment, int], object]] = {
+    "renewals": lambda any_deployment, number: any_deployment.renew(20_000 + number),
+    "new holders": lambda any_deployment, number: any_deployment.take(token=f"token {number}"),
+    "quiet": lambda any_deployment, number: time.sleep(0.05),
 }
 
 
 @pytest.mark.timing
-@only("noise", NOISES)
-def test_wake_ups_move_no_deadline(anywhere: Deployment, noise: str) -> None:
-    anywhere.take()
-    waiting = anywhere.waiter(blocking_timeout=0.5)
+@parametrize("source", WAKE_UP_SOURCES)
+def test_wake_ups_do_not_change_the_blocking_deadline(any_deployment: Deployment, source: str) -> None:
+    any_deployment.take()
+    waiting = any_deployment.waiter(blocking_timeout=0.5)
     number = 0
     while waiting.is_alive() and number < 20_000:
-        NOISES[noise](anywhere, number)
+        WAKE_UP_SOURCES[source](any_deployment, number)
         time.sleep(0.001)
         number += 1
     outcome = waiting.result()
     assert not outcome.granted
     assert outcome.took > 0.495
     with timing_check():
-        assert outcome.took < 0.5 + E
+        assert outcome.took < 0.5 + TOLERANCE
 
 
 @each_api_and_loop
 @pytest.mark.timing
-def test_each_waiter_has_its_own_deadline(anywhere: Deployment) -> None:
-    anywhere.take()
-    first = anywhere.waiter(blocking_timeout=0.2)
-    limits = (0.1, 0.3, 0.15, 0.4)
+def test_each_waiter_has_its_own_deadline(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    first = any_deployment.waiter(blocking_timeout=0.2)
+    timeouts = (0.1, 0.3, 0.15, 0.4)
     others = [
-        InBackground(lambda limit=limit: take_and_release(anywhere.lock(), blocking_timeout=limit))  # type: ignore[misc]
-        for limit in limits
+        InBackground(
+            lambda timeout=timeout: take_and_release(any_deployment.lock(), blocking_timeout=timeout)
+        )  # type: ignore[misc]
+        for timeout in timeouts
     ]
-    late = []
-    for limit, waiting in zip((0.2, *limits), (first, *others), strict=True):
+    delays = []
+    for timeout, waiting in zip((0.2, *timeouts), (first, *others), strict=True):
         outcome = waiting.result()
         assert not outcome.granted
-        assert outcome.took > limit - 0.005
+        assert outcome.took > timeout - 0.005
         with timing_check():
-            assert outcome.took < limit + E
-        late.append(outcome.took - limit)
+            assert outcome.took < timeout + TOLERANCE
+        delays.append(outcome.took - timeout)
     with timing_check():
-        assert min(late) < 0.05 * SLACK  # the machine does not stall every time
-    assert not anywhere.lock()._wait_queue.waiters
+        assert min(delays) < 0.05 * SLACK  # the machine does not stall every time
+    assert not any_deployment.lock()._wait_queue.waiters
 
 
 @each_api
-def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[float], None]) -> None:
-    """Also that of a waiter that polls."""
-    new = partial(anywhere.lock, timeout=100_000, node_timeout=10_000)  # a jump must not time a request out
+def test_clock_jump_past_the_deadline_ends_the_wait(
+    any_deployment: Deployment, clock: Callable[[float], None]
+) -> None:
+    """This also holds for a polling waiter."""
+    # A jump must not time a request out.
+    new = partial(any_deployment.lock, timeout=100_000, node_timeout=10_000)
     for name in (NAME, "polled"):
-        anywhere.take(ttl_ms=10_000_000, name=name)
-    # In this order, since `waiter` returns at any query of a TTL, and the one that polls also sends one.
-    waiting = anywhere.waiter(new(), blocking_timeout=3600)
+        any_deployment.take(ttl_ms=10_000_000, name=name)
+    # The order matters: `waiter` returns at any TTL query, and the polling waiter also sends one.
+    waiting = any_deployment.waiter(new(), blocking_timeout=3600)
     polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
-    ttl_query_count = anywhere.ttl_query_count()
+    ttl_query_count = any_deployment.ttl_query_count()
     clock(1800)
     waiting.join(0.05)
     assert waiting.is_alive()
@@ -470,21 +483,21 @@ def test_a_moved_clock_ends_the_waiting(anywhere: Deployment, clock: Callable[[f
     clock(1801)
     assert not waiting.result(1).granted
     assert polling.result(1) is False
-    assert anywhere.ttl_query_count() < ttl_query_count + 20
+    assert any_deployment.ttl_query_count() < ttl_query_count + 20
 
 
 @each_api
 @pytest.mark.timing
-def test_with_a_number_of_tries_it_ends_after_them(anywhere: Deployment) -> None:
-    anywhere.take()
-    lock = anywhere.lock(retry=redbolt.Retry(3, 0.05))
-    before = max(attempts(anywhere))
+def test_wait_ends_when_the_retry_count_is_reached(any_deployment: Deployment) -> None:
+    any_deployment.take()
+    lock = any_deployment.lock(retry=redbolt.Retry(3, 0.05))
+    before = max(attempts(any_deployment))
     outcome = InBackground(lambda: take_and_release(lock)).result()
     assert not outcome.granted
     assert outcome.took > 0.095
     with timing_check():
-        assert outcome.took < 0.1 + E
-    eventually(lambda: max(attempts(anywhere)) - before == 3)
+        assert outcome.took < 0.1 + TOLERANCE
+    eventually(lambda: max(attempts(any_deployment)) - before == 3)
 
 
 # ---- many waiters ----
@@ -492,9 +505,11 @@ def test_with_a_number_of_tries_it_ends_after_them(anywhere: Deployment) -> None
 
 @pytest.mark.slow
 @pytest.mark.timing
-@only("names", [1, 1000], ids=["one name", "a thousand names"])
-def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> None:
-    """They share a few connections, and each acquires the lock or stops waiting at its deadline."""
+@parametrize("names", [1, 1000], ids=["one name", "a thousand names"])
+def test_thousand_waiting_threads_share_a_few_connections(
+    engine_kind: str, valkey: LocalNode, names: int
+) -> None:
+    """Each thread acquires the lock or stops waiting at its deadline."""
 
     def clients() -> int:
         return int(raw(valkey, "INFO", "clients")["connected_clients"])
@@ -524,7 +539,9 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
             send_line(process)
             line, errors = process.communicate(timeout=30 * SLACK)
             assert process.returncode == 0, errors
-            assert all(one.startswith("still waiting for lock") for one in errors.splitlines()), errors
+            assert all(message.startswith("still waiting for lock") for message in errors.splitlines()), (
+                errors
+            )
             descriptors, threads, granted = json.loads(line)
             assert granted == 900
             assert descriptors <= 0
@@ -535,8 +552,8 @@ def test_a_thousand_threads(engine_kind: str, valkey: LocalNode, names: int) -> 
 
 
 @pytest.mark.slow
-@only("waiting", [None, "tracking"])
-def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
+@parametrize("waiting", [None, "tracking"])
+def test_threaded_processes_on_five_nodes_lose_no_update_and_starve_no_thread(engine_kind, nodes, waiting):
     urls = [node.url for node in nodes]
     with ExitStack() as stack:
         processes: list[subprocess.Popen[str]] = [
@@ -561,7 +578,8 @@ def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
     served = [count for result in results for count in result["served"]]
     assert sum(served) == int(raw(nodes[0], "GET", "number"))
     assert min(served) > 0
-    # In the queue a chain of hand-offs costs few tries. Outside it, each other process answers each change.
+    # With the queue, a chain of hand-offs costs few attempts. Without it, every other process makes an
+    # attempt after each change of the key.
     assert sum(result["tries"] for result in results) <= sum(served) * (4 if waiting else 1)
 
 
@@ -569,7 +587,7 @@ def test_processes_with_threads_share_five_nodes(engine_kind, nodes, waiting):
 
 
 @pytest.mark.slow
-@only("count", [1, 5], ids=["Lock", "RedLock"])
+@parametrize("count", [1, 5], ids=["Lock", "RedLock"])
 def test_an_interrupted_waiter_leaves_no_token(engine_kind: str, valkeys: LocalNodes, count: int) -> None:
     urls = [node.url for node in valkeys][:count]
     with program(
@@ -588,9 +606,9 @@ class TimeLimit(BaseException):
 
 
 @pytest.mark.timing
-@only("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
-def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valkey, lock_type):
-    """As Dramatiq and RQ do it; for the first waiter, and for those behind it."""
+@parametrize("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
+def test_asynchronous_exception_in_a_thread_ends_its_wait(engine_kind, valkey, lock_type):
+    """Dramatiq and RQ enforce time limits this way. It works for the first waiter and for those behind it."""
     options = {"permits": 1} if lock_type == "Semaphore" else {}
     new = partial(getattr(redbolt, lock_type), valkey.url, NAME, engine=engine_kind, **options)
     with new():
@@ -606,8 +624,8 @@ def test_a_time_limit_that_is_raised_in_a_thread_ends_its_wait(engine_kind, valk
                 with pytest.raises(TimeLimit):
                     thread.result()
             with timing_check():
-                assert time.monotonic() - started < 1 + SOON
-    outcome = take_and_release(new(), blocking_timeout=SOON)
+                assert time.monotonic() - started < 1 + MAX_WAKE_DELAY
+    outcome = take_and_release(new(), blocking_timeout=MAX_WAKE_DELAY)
     with timing_check():
         assert outcome.granted
 
@@ -617,20 +635,20 @@ def is_asleep(thread):
 
 
 @pytest.mark.slow
-def test_a_child_waits_anew(anywhere: Deployment) -> None:
-    anywhere.take()
+def test_forked_child_waits_independently_of_its_parent(any_deployment: Deployment) -> None:
+    any_deployment.take()
     with program(
         "waits",
         "in_a_child",
-        lock_type=anywhere.lock_type,
-        urls=anywhere.urls,
-        engine_kind=anywhere.engine_kind,
+        lock_type=any_deployment.lock_type,
+        urls=any_deployment.urls,
+        engine_kind=any_deployment.engine_kind,
     ) as process:
         expect(process, "waiting")
-        eventually(lambda: anywhere.ttl_query_count() > 0, 10)
-        ttl_query_count = anywhere.ttl_query_count()
+        eventually(lambda: any_deployment.ttl_query_count() > 0, 10)
+        ttl_query_count = any_deployment.ttl_query_count()
         send_line(process)
         expect(process, "forked")
-        eventually(lambda: anywhere.ttl_query_count() > ttl_query_count)
-        anywhere.free(publish=False)
+        eventually(lambda: any_deployment.ttl_query_count() > ttl_query_count)
+        any_deployment.free(publish=False)
         finish(process)

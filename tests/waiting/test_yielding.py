@@ -1,4 +1,6 @@
-"""A process that loops on a lock yields to others. Where there are none, that does no harm."""
+"""A process that acquires a lock in a loop yields to other processes. Without contenders, that is
+harmless.
+"""
 
 import uuid
 from functools import partial
@@ -14,7 +16,7 @@ from tests.support.timing_checks import timing_check
 from tests.support.waiters import Waiters
 
 
-def run(lock, clock, seconds=0.1):
+def complete_streak(lock, clock, seconds=0.1):
     """Hold the lock until its next acquire has to yield."""
     for _ in range(STREAK_HOLDS):
         with lock:
@@ -24,10 +26,10 @@ def run(lock, clock, seconds=0.1):
 
 
 @pytest.mark.timing
-def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
-    name = uuid.uuid4().hex.encode()  # the turns of an earlier test would count towards the run
+def test_looping_holder_checks_the_queue_once_per_streak(engine_kind, valkey, clock):
+    name = uuid.uuid4().hex.encode()  # an earlier test's holds would count towards the streak
     lock = redbolt.Lock(valkey.url, name, 60, engine=engine_kind)
-    run(lock, clock, 0.002)
+    complete_streak(lock, clock, 0.002)
     raw(valkey, "CONFIG", "RESETSTAT")
     for _ in range(STREAK_HOLDS - 1):
         with lock:
@@ -37,10 +39,10 @@ def test_it_asks_for_the_queue_once_in_a_run(engine_kind, valkey, clock):
         assert command_calls(valkey, "ZRANGE") == 1
 
 
-def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock):
-    """Not even that of one behind the first."""
+def test_yielding_does_not_make_a_waiter_time_out(engine_kind, valkey, clock):
+    """This also holds for a waiter that is not first in the local queue."""
     new = partial(redbolt.Lock, valkey.url, "name", 600, engine=engine_kind)
-    run(lock := new(), clock)
+    complete_streak(lock := new(), clock)
     lock._wait_queue.yields_until_ns = now_ns() + 100 * 10**9
     waiters = Waiters(new)
     waiters.join(0)
@@ -49,9 +51,9 @@ def test_a_yield_does_not_use_up_the_time_of_a_waiter(engine_kind, valkey, clock
     assert waiters.end() == [True, True]
 
 
-def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine_kind, valkeys, clock):
+def test_yielding_loop_acquires_a_free_lock_if_the_queue_node_is_unresponsive(engine_kind, valkeys, clock):
     lock = redbolt.RedLock([node.url for node in valkeys], "name", 60, node_timeout=1, engine=engine_kind)
-    run(lock, clock, 0.002)
+    complete_streak(lock, clock, 0.002)
     silent = valkeys[lock._wait_queue.order[0]]
     silent.pause()
     try:
@@ -61,12 +63,12 @@ def test_a_free_lock_is_acquired_although_the_node_of_the_queue_is_silent(engine
         silent.resume()
 
 
-def test_a_free_lock_needs_no_rights_for_the_queue(engine_kind, valkey, clock):
+def test_yielding_loop_acquires_a_free_lock_without_queue_permissions(engine_kind, valkey, clock):
     raw(valkey, "ACL", "SETUSER", "loop", "reset", "on", ">secret", "~name", "+@all")
     lock = redbolt.Lock(
         valkey.url.replace("//", "//loop:secret@"), "name", 60, waiting="queue", engine=engine_kind
     )
-    run(lock, clock, 0.002)
+    complete_streak(lock, clock, 0.002)
     with lock:
         assert lock.owned()
     raw(valkey, "ACL", "DELUSER", "loop")
@@ -81,13 +83,13 @@ def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, c
 
 
 @pytest.mark.slow
-def test_a_run_outlasts_many_other_names(engine_kind, valkey, clock):
+def test_streak_is_remembered_while_many_other_locks_are_used(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
-    for turn in range(STREAK_HOLDS):
+    for hold in range(STREAK_HOLDS):
         with lock:
             clock(0.002)
             for number in range(50):
-                with redbolt.Lock(valkey.url, f"{turn}:{number}", 60, engine=engine_kind):
+                with redbolt.Lock(valkey.url, f"{hold}:{number}", 60, engine=engine_kind):
                     pass
     assert lock._wait_queue.yields_until_ns
     assert len(lock._lock_profile.registry.streaks) <= MAX_STREAKS

@@ -16,59 +16,60 @@ from tests.support.deployments import (
 from tests.support.proxy import FaultProxy
 from tests.support.proxy_link import Flow, Link, StreamEvent
 
-E = 0.15 * SLACK
-SOON = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
+TOLERANCE = 0.15 * SLACK
+MAX_WAKE_DELAY = 1.0 * SLACK
+"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
 
-only = pytest.mark.parametrize
+parametrize = pytest.mark.parametrize
 
 
-class Turnstile(FaultProxy):
+class HoldingProxy(FaultProxy):
     """A proxy that holds back what clients send, from the next command of a certain kind on.
 
     Attributes:
         mute: whether it drops push messages of the server.
     """
 
-    _from = b""
+    _trigger = b""
     mute = False
 
-    def hold_from(self, word: bytes) -> None:
-        """Start to hold at the next command that contains ``word``; ``clear_faults`` ends it."""
-        self._call(lambda: setattr(self, "_from", word))
+    def hold_from(self, trigger: bytes) -> None:
+        """Start to hold at the next command that contains ``trigger``; ``clear_faults`` ends it."""
+        self._call(lambda: setattr(self, "_trigger", trigger))
 
     @property
-    def holds(self) -> bool:
-        """Whether that command has arrived."""
+    def is_holding(self) -> bool:
+        """Whether the trigger command has arrived."""
         return "up" in self._held
 
-    def _add(self, link: Link, flow: Flow, item: bytes | StreamEvent, pause: float = 0.0) -> None:
+    def _add(self, link: Link, flow: Flow, item: bytes | StreamEvent, delay: float = 0.0) -> None:
         if self.mute and flow.direction == "down" and isinstance(item, bytes) and item.startswith(b">"):
             return
-        if self._from and flow.direction == "up" and isinstance(item, bytes) and self._from in item:
-            start = item.rindex(b"*", 0, item.index(self._from))
-            self._from = b""
+        if self._trigger and flow.direction == "up" and isinstance(item, bytes) and self._trigger in item:
+            start = item.rindex(b"*", 0, item.index(self._trigger))
+            self._trigger = b""
             if start:
                 super()._add(link, flow, item[:start])
                 self._forward(link, flow)
             self._held.add("up")
             item = item[start:]
-        super()._add(link, flow, item, pause)
+        super()._add(link, flow, item, delay)
 
 
-class Front:
-    """A `Turnstile` in front of each server of a place."""
+class HoldingProxies:
+    """A deployment with a `HoldingProxy` in front of each server."""
 
     def __init__(self, lock_type: str, engine_kind: str, servers: Sequence[HasAddress]) -> None:
         self._stack = ExitStack()
-        self.doors = [
-            self._stack.enter_context(Turnstile(server)) for server in list(servers)[: LOCK_TYPES[lock_type]]
+        self.proxies = [
+            self._stack.enter_context(HoldingProxy(server))
+            for server in list(servers)[: LOCK_TYPES[lock_type]]
         ]
         self.deployment = self._stack.enter_context(
-            Deployment(lock_type, engine_kind, servers, [door.url for door in self.doors])
+            Deployment(lock_type, engine_kind, servers, [proxy.url for proxy in self.proxies])
         )
 
-    def __enter__(self) -> Front:
+    def __enter__(self) -> HoldingProxies:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -80,5 +81,5 @@ class Front:
 
     def mute(self) -> None:
         """Drop all notifications from here on."""
-        for door in self.doors:
-            door.mute = True
+        for proxy in self.proxies:
+            proxy.mute = True

@@ -22,135 +22,138 @@ from tests.support.deployments import (
 )
 from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
-from tests.waiting.faults.helpers import SOON, E, Front, only
+from tests.waiting.faults.helpers import MAX_WAKE_DELAY, TOLERANCE, HoldingProxies, parametrize
 
 
 @pytest.fixture
-def front(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Front]:
-    with Front(lock_type, engine_kind, list(nodes)) as made:
-        yield made
+def holding(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[HoldingProxies]:
+    with HoldingProxies(lock_type, engine_kind, list(nodes)) as created:
+        yield created
 
 
 # ---- a release between the refused attempt and the start of tracking ----
 
 
-@only("word", [b"HELLO", b"TRACKING", b"PTTL"])
-def test_a_release_before_it_listens(front: Front, word: bytes) -> None:  # ionelmc/python-redis-lock 71
-    anywhere = front.deployment
-    front.warm_up()
-    anywhere.take()
-    for door in front.doors:
-        door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(anywhere.lock()))
-    eventually(lambda: any(door.holds for door in front.doors), what="it is about to listen")
-    anywhere.free()
-    for door in front.doors:
-        door.clear_faults()
-        door.hold_from(b"")
+@parametrize("trigger", [b"HELLO", b"TRACKING", b"PTTL"])
+# ionelmc/python-redis-lock 71.
+def test_release_before_tracking_starts_is_noticed(holding: HoldingProxies, trigger: bytes) -> None:
+    any_deployment = holding.deployment
+    holding.warm_up()
+    any_deployment.take()
+    for proxy in holding.proxies:
+        proxy.hold_from(trigger)
+    waiting = InBackground(lambda: take_and_release(any_deployment.lock()))
+    eventually(lambda: any(proxy.is_holding for proxy in holding.proxies), what="it is about to listen")
+    any_deployment.free()
+    for proxy in holding.proxies:
+        proxy.clear_faults()
+        proxy.hold_from(b"")
     freed = time.monotonic()
     outcome = waiting.result()
     assert outcome.granted
-    assert outcome.at - freed < SOON
+    assert outcome.at - freed < MAX_WAKE_DELAY
 
 
-@only("lock_type", ["ReentrantLock"], indirect=True)
-@only("word", [b"HELLO", b"SUBSCRIBE", b"PTTL"])
-def test_a_release_before_it_listens_to_a_channel(front: Front, word: bytes) -> None:
-    anywhere, (door,) = front.deployment, front.doors
-    front.warm_up()
-    anywhere.take()
-    door.hold_from(word)
-    waiting = InBackground(lambda: take_and_release(anywhere.lock(waiting="channel")))
-    eventually(lambda: door.holds, what="it is about to listen")
-    anywhere.free()
-    door.clear_faults()
+@parametrize("lock_type", ["ReentrantLock"], indirect=True)
+@parametrize("trigger", [b"HELLO", b"SUBSCRIBE", b"PTTL"])
+def test_release_before_the_waiter_subscribes_is_noticed(holding: HoldingProxies, trigger: bytes) -> None:
+    any_deployment, (proxy,) = holding.deployment, holding.proxies
+    holding.warm_up()
+    any_deployment.take()
+    proxy.hold_from(trigger)
+    waiting = InBackground(lambda: take_and_release(any_deployment.lock(waiting="channel")))
+    eventually(lambda: proxy.is_holding, what="it is about to listen")
+    any_deployment.free()
+    proxy.clear_faults()
     freed = time.monotonic()
-    assert waiting.result().at - freed < SOON
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
-def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(front: Front) -> None:
+def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(holding: HoldingProxies) -> None:
     """Both commands are sent together, but a server may run others in between."""
-    anywhere = front.deployment
-    anywhere.take()
-    waiting = anywhere.waiter()
-    time.sleep(0.1)  # until it has checked all nodes
-    for door in front.doors:
-        door.hold_from(b"PTTL")
-    anywhere.take(token="somebody faster")
-    eventually(lambda: any(door.holds for door in front.doors))
-    anywhere.free()
-    for door in front.doors:
-        door.clear_faults()
-        door.hold_from(b"")
+    any_deployment = holding.deployment
+    any_deployment.take()
+    waiting = any_deployment.waiter()
+    time.sleep(0.1)  # until the waiter has checked all nodes
+    for proxy in holding.proxies:
+        proxy.hold_from(b"PTTL")
+    any_deployment.take(token="somebody faster")
+    eventually(lambda: any(proxy.is_holding for proxy in holding.proxies))
+    any_deployment.free()
+    for proxy in holding.proxies:
+        proxy.clear_faults()
+        proxy.hold_from(b"")
     freed = time.monotonic()
-    assert waiting.result().at - freed < SOON
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
-def test_a_release_while_the_answer_is_on_its_way(front: Front) -> None:
-    anywhere = front.deployment
-    front.warm_up()
-    anywhere.take()
-    ttl_query_count = anywhere.ttl_query_count()
-    for door in front.doors:
-        door.delay(down=0.02)
-    waiting = InBackground(lambda: take_and_release(anywhere.lock(node_timeout=2)))
-    eventually(lambda: anywhere.ttl_query_count() > ttl_query_count)
-    freed = anywhere.free()
-    assert waiting.result().at - freed < SOON
+def test_release_while_the_ttl_reply_is_in_flight_is_noticed(holding: HoldingProxies) -> None:
+    any_deployment = holding.deployment
+    holding.warm_up()
+    any_deployment.take()
+    ttl_query_count = any_deployment.ttl_query_count()
+    for proxy in holding.proxies:
+        proxy.delay(down=0.02)
+    waiting = InBackground(lambda: take_and_release(any_deployment.lock(node_timeout=2)))
+    eventually(lambda: any_deployment.ttl_query_count() > ttl_query_count)
+    freed = any_deployment.free()
+    assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
 # ---- lost notifications ----
 
 
 @pytest.mark.timing
-@only("ttl_ms", [20_000, None])
-def test_a_message_that_gets_lost(front: Front, ttl_ms) -> None:
-    """The nodes are asked again every second."""
-    anywhere = front.deployment
-    anywhere.take(ttl_ms=ttl_ms)
-    waiting = anywhere.waiter()
-    front.mute()
-    freed = anywhere.free()
+@parametrize("ttl_ms", [20_000, None])
+def test_waiter_notices_a_release_if_the_notification_is_lost(holding: HoldingProxies, ttl_ms) -> None:
+    """The waiter polls the nodes every second."""
+    any_deployment = holding.deployment
+    any_deployment.take(ttl_ms=ttl_ms)
+    waiting = any_deployment.waiter()
+    holding.mute()
+    freed = any_deployment.free()
     outcome = waiting.result()
     with timing_check():
-        assert outcome.at - freed < 1 + SOON
+        assert outcome.at - freed < 1 + MAX_WAKE_DELAY
 
 
 # ---- the end of a lease ----
 
 
 @pytest.fixture(scope="module")
-def lazy(server: str | None) -> Iterator[LocalNodes]:
+def lazy_expiry_nodes(server: str | None) -> Iterator[LocalNodes]:
     """Servers that delete an expired key only when it is accessed, and so do not report its end."""
-    with LocalNodes(5, server=server, config=["--enable-debug-command", "yes"]) as made:
-        for node in made:
+    with LocalNodes(5, server=server, config=["--enable-debug-command", "yes"]) as created:
+        for node in created:
             raw(node, "DEBUG", "SET-ACTIVE-EXPIRE", "0")
-        yield made
+        yield created
 
 
 @pytest.mark.timing
-def test_the_end_of_a_lease_needs_no_message(lock_type: str, engine_kind: str, lazy: LocalNodes) -> None:
-    for node in lazy:
+def test_waiter_acquires_at_lease_expiry_without_a_notification(
+    lock_type: str, engine_kind: str, lazy_expiry_nodes: LocalNodes
+) -> None:
+    for node in lazy_expiry_nodes:
         raw(node, "FLUSHALL")
-    with Deployment(lock_type, engine_kind, list(lazy)) as anywhere:
-        late = []
+    with Deployment(lock_type, engine_kind, list(lazy_expiry_nodes)) as any_deployment:
+        delays = []
         for _ in range(3):
             earliest = time.monotonic() + 0.3
-            anywhere.take(ttl_ms=300)
-            ends = time.monotonic() + 0.3
-            outcome = anywhere.waiter(anywhere.lock()).result()
+            any_deployment.take(ttl_ms=300)
+            expires_at = time.monotonic() + 0.3
+            outcome = any_deployment.waiter(any_deployment.lock()).result()
             assert outcome.granted
             assert outcome.at > earliest - 0.02
-            late.append(outcome.at - ends)
+            delays.append(outcome.at - expires_at)
         with timing_check():
-            assert min(late) < 0.06 * SLACK
-            assert max(late) < 0.3 * SLACK
+            assert min(delays) < 0.06 * SLACK
+            assert max(delays) < 0.3 * SLACK
 
 
 # ---- changes by an administrator ----
 
 
-ENDS: dict[str, list[str]] = {
+REMOVALS: dict[str, list[str]] = {
     "FLUSHALL": ["FLUSHALL"],
     "FLUSHDB": ["FLUSHDB", "ASYNC"],
     "DEL": ["DEL", NAME],
@@ -160,76 +163,80 @@ ENDS: dict[str, list[str]] = {
 }
 
 
-@only("how", ENDS)
-def test_the_key_is_removed_by_hand(anywhere: Deployment, how: str) -> None:
-    anywhere.take()
-    waiting = anywhere.waiter()
+@parametrize("how", REMOVALS)
+def test_waiter_wakes_if_an_administrator_removes_the_key(any_deployment: Deployment, how: str) -> None:
+    any_deployment.take()
+    waiting = any_deployment.waiter()
     started = time.monotonic()
-    anywhere.other_client.ask(ENDS[how])
-    assert waiting.result().at - started < SOON
+    any_deployment.other_client.ask(REMOVALS[how])
+    assert waiting.result().at - started < MAX_WAKE_DELAY
 
 
 @pytest.mark.timing
-def test_a_waiter_follows_changes_of_the_ttl(anywhere: Deployment) -> None:
+def test_a_waiter_follows_changes_of_the_ttl(any_deployment: Deployment) -> None:
     """A key without a TTL gets one, loses it, and gets a shorter one."""
-    anywhere.take(ttl_ms=None)
-    waiting = anywhere.waiter()
-    anywhere.renew(20_000)
+    any_deployment.take(ttl_ms=None)
+    waiting = any_deployment.waiter()
+    any_deployment.renew(20_000)
     time.sleep(0.05)
-    anywhere.other_client.ask(["PERSIST", NAME])
+    any_deployment.other_client.ask(["PERSIST", NAME])
     time.sleep(0.05)
     assert waiting.is_alive()
-    anywhere.renew(300)
-    ends = time.monotonic() + 0.3
+    any_deployment.renew(300)
+    expires_at = time.monotonic() + 0.3
     outcome = waiting.result()
     assert outcome.granted
     with timing_check():
-        assert outcome.at - ends < 0.1 + E
+        assert outcome.at - expires_at < 0.1 + TOLERANCE
 
 
-@only("lock_type", ["Lock", "RedLock"], indirect=True)
-def test_a_key_of_another_type(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    anywhere.other_client.ask(["LPUSH", NAME, "item"])
-    waiting = anywhere.waiter()
+@parametrize("lock_type", ["Lock", "RedLock"], indirect=True)
+def test_waiter_warns_once_and_waits_if_the_key_has_another_type(
+    any_deployment: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    any_deployment.other_client.ask(["LPUSH", NAME, "item"])
+    waiting = any_deployment.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a list" in caplog.messages[0]
     assert waiting.is_alive()
     started = time.monotonic()
-    anywhere.other_client.ask(["DEL", NAME])
-    assert waiting.result().at - started < SOON
+    any_deployment.other_client.ask(["DEL", NAME])
+    assert waiting.result().at - started < MAX_WAKE_DELAY
     assert len(caplog.messages) == 1
 
 
 @pytest.mark.timing
-@only(
-    ("value", "said"),
+@parametrize(
+    ("value", "warning"),
     [("5", "holds '5' and never expires"), ("x\n" * 99, "x\\n...' and never"), ("0123456789abcdef" * 2, "")],
     ids=["a number", "a long text", "a token of redis-py"],
 )
-@only("lock_type", ["Lock", "RedLock"], indirect=True)
-def test_a_lock_that_is_named_like_its_data(anywhere, caplog, clock, value, said):
-    anywhere.take(ttl_ms=None, token=value)
-    waiting = anywhere.waiter()
+@parametrize("lock_type", ["Lock", "RedLock"], indirect=True)
+def test_waiter_warns_if_the_lock_key_holds_application_data(any_deployment, caplog, clock, value, warning):
+    any_deployment.take(ttl_ms=None, token=value)
+    waiting = any_deployment.waiter()
     clock(1)
-    eventually(lambda: all(command_calls(server, "GETRANGE") for server in anywhere.servers))
-    eventually(lambda: caplog.messages or not said)
+    eventually(lambda: all(command_calls(server, "GETRANGE") for server in any_deployment.servers))
+    eventually(lambda: caplog.messages or not warning)
     with (
-        pytest.raises(redbolt.LockTimeout, match=re.escape(said or "somebody")),
-        anywhere.lock(blocking=False),
+        pytest.raises(redbolt.LockTimeout, match=re.escape(warning or "somebody")),
+        any_deployment.lock(blocking=False),
     ):
         pass
-    anywhere.free()
+    any_deployment.free()
     assert waiting.result().granted
     with timing_check():
-        assert [said in message for message in caplog.messages] == [True] * bool(said)
+        assert [warning in message for message in caplog.messages] == [True] * bool(warning)
 
 
-@only("lock_type", ["ReentrantLock"], indirect=True)
-def test_a_plain_key_where_a_hash_should_be(anywhere: Deployment, caplog: pytest.LogCaptureFixture) -> None:
-    anywhere.other_client.ask(["SET", NAME, "x"])
-    waiting = anywhere.waiter()
+@parametrize("lock_type", ["ReentrantLock"], indirect=True)
+def test_reentrant_waiter_warns_and_waits_if_the_key_is_a_string(
+    any_deployment: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    any_deployment.other_client.ask(["SET", NAME, "x"])
+    waiting = any_deployment.waiter()
     eventually(lambda: caplog.messages)
     assert "its key holds a string" in caplog.messages[0]
     started = time.monotonic()
-    anywhere.other_client.ask(["DEL", NAME])
-    assert waiting.result().at - started < SOON
+    any_deployment.other_client.ask(["DEL", NAME])
+    assert waiting.result().at - started < MAX_WAKE_DELAY

@@ -27,7 +27,7 @@ from tests.support.waiters import HeldSection, Holder, Waiters, assert_no_keys_l
 
 
 @each_api_and_loop
-def test_first_come_first_served(deployment: Deployment, waiters: Waiters) -> None:
+def test_local_waiters_acquire_in_arrival_order(deployment: Deployment, waiters: Waiters) -> None:
     """At most ``max_handoffs`` waiters in a row are handed the lock; the next one asks the servers."""
     deployment.take()
     waiters.join_all(range(30))
@@ -37,7 +37,7 @@ def test_first_come_first_served(deployment: Deployment, waiters: Waiters) -> No
     assert waiters.served == list(range(30))
 
 
-def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None:
+def test_holder_that_reacquires_at_once_does_not_overtake_a_waiter(deployment: Deployment) -> None:
     """The key is free at that moment, and the waiter has not woken up yet."""
     lock = deployment.lock(max_handoffs=0)
     for number in range(10):
@@ -53,7 +53,7 @@ def test_who_has_just_released_does_not_overtake(deployment: Deployment) -> None
 
 
 @pytest.mark.usefixtures("untimed_turns")
-def test_only_the_first_talks_to_the_servers(
+def test_only_the_first_local_waiter_sends_attempts(
     deployment: Deployment, waiters: Waiters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wait_loop, "HAND_OFF_WAIT_NS", 10**10)  # so that a slow machine causes no requests
@@ -66,18 +66,18 @@ def test_only_the_first_talks_to_the_servers(
     )
     with Monitor(first) as monitor:
         waiters.join_all(range(1, 20))
-        assert threading.Event().wait(0.05) is False  # enough time for them to send something
+        assert threading.Event().wait(0.05) is False  # enough time for the waiters to send something
         assert "acquire" not in write_names(monitor.seen())
         deployment.free()
         waiters.end()
-        # One waiter acquires the lock from the servers. They are freed one after the other, so it may need
-        # several attempts. The others are handed the lock, at most 16 in a row.
-        told = write_names(monitor.seen())
-        takes = told.count("acquire")
-        assert takes <= (7 if deployment.lock_type == "RedLock" else 3)
+        # One waiter acquires the lock from the servers. The key is deleted on one server after the other, so
+        # that may take several attempts. The other waiters get hand-offs, at most 16 in a row.
+        writes = write_names(monitor.seen())
+        acquires = writes.count("acquire")
+        assert acquires <= (7 if deployment.lock_type == "RedLock" else 3)
 
 
-def test_different_names_have_different_lines(deployment: Deployment, waiters: Waiters) -> None:
+def test_different_lock_names_have_separate_queues(deployment: Deployment, waiters: Waiters) -> None:
     deployment.take()
     waiters.join(0)
     other = deployment.lock("other")
@@ -104,17 +104,17 @@ def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey
 def test_a_waiter_that_times_out_leaves_the_queue(
     deployment: Deployment, waiters: Waiters, position: int
 ) -> None:
-    """As the first; as the second, which is the stall checker; in the middle; at the end."""
+    """The waiter is first, second (the stall checker), in the middle, or last."""
     deployment.take()
-    patience = 0.1 * SLACK
+    timeout = 0.1 * SLACK
     for number in range(5):
         if number == position:
-            impatient = waiters.join(number, blocking_timeout=patience)
+            timed_waiter = waiters.join(number, blocking_timeout=timeout)
         else:
             waiters.join(number)
     started = now_ns()
-    assert impatient.result() is False
-    assert now_ns() - started < (patience + 5 * SLACK) * 1e9
+    assert timed_waiter.result() is False
+    assert now_ns() - started < (timeout + 5 * SLACK) * 1e9
     assert waiters.size == 4
     waiters.wait_until_listening()
     deployment.free()
@@ -136,35 +136,37 @@ def test_timeouts_during_hand_offs_do_not_affect_other_waiters(
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("sentinel_leaves", [False, True])
-def test_an_unaware_first_one_is_woken_when_nothing_moves(
-    deployment: Deployment, waiters: Waiters, sentinel_leaves: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("checker_leaves", [False, True])
+def test_stall_checker_wakes_the_first_waiter_if_the_holder_never_releases(
+    deployment: Deployment, waiters: Waiters, checker_leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
-    patience = 0.3 * SLACK
+    timeout = 0.3 * SLACK
     for module in ("wait_loop", "queue"):
-        monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(patience * 1e9))
-    holder, stay = Holder(deployment.lock()), HeldSection()
-    waiters.join(0, inside=stay)
+        monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(timeout * 1e9))
+    holder, section = Holder(deployment.lock()), HeldSection()
+    waiters.join(0, inside=section)
     waiters.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)
     waiters.join(2)
     holder.start_release().result()
-    stay.inside()
-    waiters.join(3, blocking_timeout=0.15 * SLACK if sentinel_leaves else None)
+    section.inside()
+    waiters.join(3, blocking_timeout=0.15 * SLACK if checker_leaves else None)
     eventually(lambda: waiters.queue.stall_checker is not None, what="somebody watches")
     waiters.join(4)
-    stay.leave()
+    section.leave()
     eventually(lambda: waiters.served == [0, 1])
     with timing_check():
         assert waiters.queue.known_first is not waiters.queue.waiters[0]
     results = waiters.end()
     with timing_check():
-        assert results == [True, True, True, not sentinel_leaves, True]
+        assert results == [True, True, True, not checker_leaves, True]
     assert waiters.served == [number for number in range(5) if results[number]]
 
 
 @pytest.mark.timing
-def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, waiters: Waiters) -> None:
+def test_waiters_acquire_in_order_as_unreleased_leases_expire(
+    deployment: Deployment, waiters: Waiters
+) -> None:
     """Several holders in a row never release the lock."""
     deployment.take(round(100 * SLACK))
     for number in range(3):
@@ -176,14 +178,14 @@ def test_the_lease_of_a_holder_ends_while_others_wait(deployment: Deployment, wa
 
 
 @each_api
-def test_a_moved_clock_wakes_those_whose_time_is_over(
+def test_clock_jump_wakes_only_the_waiters_that_have_timed_out(
     deployment: Deployment, waiters: Waiters, clock
 ) -> None:
-    """Nothing else wakes them."""
+    """No other event wakes these waiters."""
     deployment.take(200_000)
-    for number, patience in enumerate([500.0, 100.0, 100.0, 500.0]):
-        lock = deployment.lock(timeout=10_000, node_timeout=2000)  # a request may be under way at the jump
-        waiters.join(number, lock, blocking_timeout=patience)
+    for number, timeout in enumerate([500.0, 100.0, 100.0, 500.0]):
+        lock = deployment.lock(timeout=10_000, node_timeout=2000)  # a request may be in flight
+        waiters.join(number, lock, blocking_timeout=timeout)
     waiters.wait_until_listening()
     clock(101)
     assert [thread.result(5) for thread in waiters.threads[1:3]] == [False] * 2
@@ -193,12 +195,12 @@ def test_a_moved_clock_wakes_those_whose_time_is_over(
     assert_no_keys_left(deployment.servers)  # before the clock is reset
 
 
-def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, waiters: Waiters, clock) -> None:
+def test_clock_jump_times_out_all_queued_waiters(deployment: Deployment, waiters: Waiters, clock) -> None:
     """This includes waiters that become first only then, and have not asked the servers themselves."""
     for _ in range(5):
         deployment.take(20_000_000)
         for number in range(6):
-            # A request may be under way at the jump, and must not time out.
+            # A request may be in flight during the clock jump, and must not time out.
             waiters.join(number, deployment.lock(timeout=10_000, node_timeout=2000), blocking_timeout=100.0)
         waiters.wait_until_listening()
         clock(101)
@@ -210,28 +212,28 @@ def test_a_moved_clock_ends_the_time_of_all(deployment: Deployment, waiters: Wai
 # ---- waiters with special arguments ----
 
 
-def tries(deployment: Deployment) -> int:
+def attempt_count(deployment: Deployment) -> int:
     """How many attempts have reached the servers, once none is in progress."""
     # Servers that reply after the request is decided also get an undo, which is a script.
     names = ("evalsha", "eval") if deployment.lock_type == "ReentrantLock" else ("set",)
     return stable_count(lambda: sum(command_calls(server, *names) for server in deployment.servers))
 
 
-def test_a_queued_waiter_counts_each_pause_as_an_attempt(deployment: Deployment, waiters: Waiters) -> None:
+def test_queued_waiter_counts_each_backoff_as_an_attempt(deployment: Deployment, waiters: Waiters) -> None:
     deployment.take()
     waiters.join(0)
-    counting = waiters.join(1, deployment.lock(retry=Retry(3, 0.05)))
+    limited_waiter = waiters.join(1, deployment.lock(retry=Retry(3, 0.05)))
     last = waiters.join(2)
     waiters.wait_until_listening()
-    before = tries(deployment)
-    assert counting.result() is False
-    assert tries(deployment) == before
+    before = attempt_count(deployment)
+    assert limited_waiter.result() is False
+    assert attempt_count(deployment) == before
     deployment.free()
     assert last.result()
     assert waiters.served == [0, 2]
 
 
-def test_one_with_a_number_of_tries_is_handed_the_lock(deployment: Deployment, waiters: Waiters) -> None:
+def test_waiter_with_a_retry_count_receives_a_hand_off(deployment: Deployment, waiters: Waiters) -> None:
     with deployment.lock():
         waiters.join(0, deployment.lock(retry=Retry(1000, 0.05)))
         waiters.join(1, deployment.lock(retry=Retry(1000, 0.05)))
@@ -239,19 +241,21 @@ def test_one_with_a_number_of_tries_is_handed_the_lock(deployment: Deployment, w
     assert waiters.served == [0, 1]
 
 
-def test_one_with_a_number_of_tries_at_the_head(deployment: Deployment, waiters: Waiters) -> None:
-    """It uses up its attempts, and then the next waiter is the first."""
+def test_next_waiter_takes_over_when_the_first_runs_out_of_attempts(
+    deployment: Deployment, waiters: Waiters
+) -> None:
+    """The first waiter uses up its attempts, and then the next one starts to listen."""
     deployment.take()
-    counting = waiters.join(0, deployment.lock(retry=Retry(3, 0.02)))
+    limited_waiter = waiters.join(0, deployment.lock(retry=Retry(3, 0.02)))
     waiters.join(1)
-    assert counting.result() is False
+    assert limited_waiter.result() is False
     waiters.wait_until_listening()
     deployment.free()
     waiters.end()
     assert waiters.served == [1]
 
 
-def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, waiters: Waiters) -> None:
+def test_waiter_with_its_own_token_receives_no_hand_off(deployment: Deployment, waiters: Waiters) -> None:
     """The lock is released to the servers instead, and the waiter acquires it there with its own token."""
     holder = deployment.lock()
     holder.acquire()
@@ -262,11 +266,11 @@ def test_a_token_of_the_callers_own_is_not_handed_on(deployment: Deployment, wai
     with Monitor(deployment.servers[0]) as monitor:
         holder.release()
         waiters.end()
-        told = write_names(monitor.seen())
+        writes = write_names(monitor.seen())
     assert waiters.served == [0, 1, 2]
     assert seen == [b"my own: 1"]
-    assert told.count("hand off") == 1  # from waiter 0 to waiter 1
-    assert told.count("release") >= 3
+    assert writes.count("hand off") == 1  # from waiter 0 to waiter 1
+    assert writes.count("release") >= 3
 
 
 @pytest.mark.parametrize("arguments", [{"blocking": False}, {"blocking_timeout": 0}])
@@ -276,9 +280,9 @@ def test_a_nonblocking_acquire_does_not_join_the_queue(
     deployment.take()
     waiters.join_all(range(3))
     waiters.wait_until_listening()
-    before = tries(deployment)
+    before = attempt_count(deployment)
     assert deployment.lock().acquire(**arguments) is False
-    assert tries(deployment) == before + len(deployment.servers)
+    assert attempt_count(deployment) == before + len(deployment.servers)
     assert waiters.size == 3
     deployment.free()
     waiters.end()
@@ -286,7 +290,9 @@ def test_a_nonblocking_acquire_does_not_join_the_queue(
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "RedLock"])
-def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_type: str) -> None:
+def test_threads_that_share_a_non_thread_local_lock_acquire_in_order(
+    engine_kind: str, valkeys: LocalNodes, lock_type: str
+) -> None:
     """With ``thread_local=False`` the object has one lease: that of the current holder."""
     with Deployment(lock_type, engine_kind, list(valkeys)) as deployment:
         lock = deployment.lock(thread_local=False)
@@ -306,7 +312,7 @@ def test_one_object_for_all_threads(engine_kind: str, valkeys: LocalNodes, lock_
 
 
 @each_api
-def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Deployment) -> None:
+def test_callers_that_share_a_thread_local_lock_acquire_in_order(deployment: Deployment) -> None:
     lock = deployment.lock()
     waiters = Waiters(lambda: lock)
     lock.acquire()
@@ -321,13 +327,13 @@ def test_one_object_of_which_each_thread_has_a_lease_of_its_own(deployment: Depl
 
 
 @pytest.mark.parametrize("renewed", [False, True])
-def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renewed: bool) -> None:
+def test_fifty_threads_all_acquire_and_lose_no_update(deployment: Deployment, renewed: bool) -> None:
     """The scheduler decides when a thread joins the queue, so the order is left to the tests above."""
     threads, rounds = 50, 6
     counter = 0
     inside: list[int] = []
     order: list[int] = []
-    broken: list[str] = []
+    violations: list[str] = []
 
     def work(number: int) -> None:
         nonlocal counter
@@ -337,7 +343,7 @@ def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renew
                 inside.append(number)
                 value = counter
                 if inside != [number] or not lock.held:
-                    broken.append(f"{inside}, held: {lock.held}")
+                    violations.append(f"{inside}, held: {lock.held}")
                 counter = value + 1
                 order.append(number)
                 inside.remove(number)
@@ -345,7 +351,7 @@ def test_no_update_is_lost_and_everybody_is_served(deployment: Deployment, renew
     workers = [InBackground(lambda number=number: work(number)) for number in range(threads)]  # type: ignore[misc]
     for worker in workers:
         worker.result(60)
-    assert not broken
+    assert not violations
     assert counter == threads * rounds
     assert Counter(order) == dict.fromkeys(range(threads), rounds)
     assert deployment.lock()._wait_queue.lease is None

@@ -9,8 +9,8 @@ from tests.support.contenders import Contenders
 
 @pytest.fixture(params=APIS)
 def contenders(request, engine_kind, nodes):
-    with Contenders(request.param, engine_kind, nodes) as made:
-        yield made
+    with Contenders(request.param, engine_kind, nodes) as created:
+        yield created
 
 
 def confirm_every(monkeypatch, ms):
@@ -18,17 +18,17 @@ def confirm_every(monkeypatch, ms):
 
 
 @pytest.fixture(autouse=True)
-def lasting_places(monkeypatch):
-    """Tests count the tickets. So the place of a holder in this process does not expire on a slow machine."""
+def long_lived_entries(monkeypatch):
+    """Keep a local holder's queue entry from expiring on a slow machine, because tests count the tickets."""
     confirm_every(monkeypatch, server_queue.BEHIND_MS[0])
 
 
 @pytest.fixture
-def only_messages(monkeypatch):
-    """Nothing but a message wakes a sleeper beside a lock that is held."""
+def notifications_only(monkeypatch):
+    """Make confirmations so rare that only a notification wakes a waiter while the lock is held."""
     confirm_every(monkeypatch, 60_000)
 
 
 @pytest.fixture
-def quick_checks(monkeypatch):
+def frequent_confirmations(monkeypatch):
     confirm_every(monkeypatch, 40)

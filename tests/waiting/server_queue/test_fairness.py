@@ -1,4 +1,4 @@
-"""Every live waiter gets a turn, none sleeps beside a free lock, and an idle one sends little."""
+"""Every live waiter gets a turn, none sleeps while the lock is free, and idle waiters send few requests."""
 
 import threading
 import time
@@ -17,35 +17,35 @@ from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 
 pytestmark = [pytest.mark.slow, pytest.mark.timing]
-TURN = 0.03 * SLACK
+HOLD_TIME = 0.03 * SLACK
 
 
 @pytest.fixture
 def contenders(engine_kind, valkeys):
-    with Contenders("threads", engine_kind, valkeys) as made:
-        yield made
+    with Contenders("threads", engine_kind, valkeys) as created:
+        yield created
 
 
 @contextmanager
 def looping(contenders, count, **options):
-    """So many rivals take the lock again and again. Gives the list of their turns."""
-    turns, over = [], threading.Event()
+    """Let ``count`` contenders acquire the lock in a loop. Yield the list of holders, in order."""
+    turns, stop = [], threading.Event()
 
     def loop(contender):
-        while not over.is_set():
+        while not stop.is_set():
             with contender.lock:
                 turns.append(contender)
-                over.wait(TURN)
+                stop.wait(HOLD_TIME)
 
-    line = [contenders.new(**options) for _ in range(count)]
-    loops = [InBackground(partial(loop, contender)) for contender in line]
+    queued = [contenders.new(**options) for _ in range(count)]
+    loops = [InBackground(partial(loop, contender)) for contender in queued]
     try:
         eventually(lambda: len(set(turns)) == count)
         yield turns
     finally:
-        over.set()
-        for one in loops:
-            one.result()
+        stop.set()
+        for thread in loops:
+            thread.result()
 
 
 def turns_waited(contender, turns):
@@ -57,17 +57,19 @@ def turns_waited(contender, turns):
 
 
 @contextmanager
-def far(contenders):
-    """The URL of the server, 3 ms away."""
+def delayed_url(contenders):
+    """Yield a URL of the server with 3 ms of added RTT."""
     with FaultProxy(contenders.server) as proxy:
         proxy.delay(up=0.003)
         yield proxy.url
 
 
-@pytest.mark.parametrize("lock_type", [one for one in QUEUED_LOCK_TYPES if one != "RedLock"])
-def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(contenders, lock_type):
+@pytest.mark.parametrize(
+    "lock_type", [lock_type for lock_type in QUEUED_LOCK_TYPES if lock_type != "RedLock"]
+)
+def test_waiter_with_added_rtt_is_not_starved_by_a_looping_holder(contenders, lock_type):
     contenders.lock_type = lock_type
-    with far(contenders) as url, looping(contenders, 1) as turns:
+    with delayed_url(contenders) as url, looping(contenders, 1) as turns:
         waited = turns_waited(contenders.new(url), turns)
         with timing_check():
             assert waited <= 21
@@ -77,13 +79,13 @@ def test_a_far_waiter_gets_a_turn_behind_a_holder_that_loops(contenders, lock_ty
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "WriteLock", "Semaphore"])
 def test_a_waiter_outside_the_queue_gets_a_turn(contenders, lock_type, members):
     contenders.lock_type = lock_type
-    with far(contenders) as url, looping(contenders, members) as turns:
+    with delayed_url(contenders) as url, looping(contenders, members) as turns:
         waited = turns_waited(contenders.new(url, waiting="tracking"), turns)
         with timing_check():
             assert waited <= 21 + members
 
 
-def test_two_that_loop_outside_the_queue_take_turns(contenders):
+def test_two_looping_processes_outside_the_queue_both_get_the_lock(contenders):
     with looping(contenders, 2, waiting="tracking") as turns:
         start = len(turns)
         eventually(lambda: len(turns) > start + 12)
@@ -91,11 +93,11 @@ def test_two_that_loop_outside_the_queue_take_turns(contenders):
             assert len(set(turns[start : start + 12])) == 2
 
 
-@pytest.mark.parametrize("silent", range(3))
-def test_a_silent_node_leaves_no_lock_unused(contenders, silent):
+@pytest.mark.parametrize("paused_index", range(3))
+def test_waiter_acquires_promptly_although_one_node_is_unresponsive(contenders, paused_index):
     contenders.lock_type = "RedLock"
     holder, waiter = contenders.holder(), contenders.waiter(node_timeout=1)
-    contenders.nodes[silent].pause()
+    contenders.nodes[paused_index].pause()
     try:
         holder.release()
         released = time.monotonic()
@@ -104,11 +106,11 @@ def test_a_silent_node_leaves_no_lock_unused(contenders, silent):
             assert time.monotonic() - released < 2 * SLACK
         waiter.release()
     finally:
-        contenders.nodes[silent].resume()
+        contenders.nodes[paused_index].resume()
 
 
 @pytest.mark.parametrize("waiting", [None, "tracking"])
-def test_a_waiter_leaves_a_primary_that_is_frozen(engine_kind, waiting):
+def test_waiter_follows_the_failover_from_a_frozen_primary(engine_kind, waiting):
     with LocalSentinels(replicas=1) as group:
         old = group.primary
         [replica] = [node for node in group.servers if node is not old]
@@ -129,8 +131,8 @@ def test_a_waiter_leaves_a_primary_that_is_frozen(engine_kind, waiting):
 
 
 def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey):
-    """For each name, as the first in the queue and behind it, however many of its threads wait."""
-    makers = {
+    """The bound is per lock name. It holds at any queue position, and for any number of waiting threads."""
+    factories = {
         "Lock": redbolt.Lock,
         "Reentrant": redbolt.ReentrantLock,
         "Fair": redbolt.FairLock,
@@ -139,27 +141,27 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     }
 
     def new(name, process):
-        return makers[name](f"{valkey.url}?client_name={process}", name, timeout=600, engine=engine_kind)
+        return factories[name](f"{valkey.url}?client_name={process}", name, timeout=600, engine=engine_kind)
 
-    def wait(*who):
-        with new(*who):
+    def wait(*arguments):
+        with new(*arguments):
             pass
 
-    holders = [new(name, "holder") for name in makers]
+    holders = [new(name, "holder") for name in factories]
     assert all(holder.acquire() for holder in holders)
     raw(valkey, "SET", "Leader", "another", "PX", 600_000)
     standbys = [
         redbolt.leader(f"{valkey.url}?client_name={name}", "Leader", engine=engine_kind) for name in "ab"
     ]
-    waiters = [InBackground(partial(wait, name, process)) for name in makers for process in "ab" * 5]
+    waiters = [InBackground(partial(wait, name, process)) for name in factories for process in "ab" * 5]
     eventually(lambda: raw(valkey, "LLEN", "redisson_lock_queue:{Fair}") == 10)
     with Monitor(valkey) as monitor:
-        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), WAIT_TIMEOUT)
-        eventually(lambda: sum(words == ("PTTL", "Lock") for words in monitor.seen()), WAIT_TIMEOUT)
+        eventually(lambda: sum(argv == ("PTTL", "Lock") for argv in monitor.seen()), WAIT_TIMEOUT)
+        eventually(lambda: sum(argv == ("PTTL", "Lock") for argv in monitor.seen()), WAIT_TIMEOUT)
     with Monitor(valkey) as monitor:
         started = time.monotonic()
         threading.Event().wait(4.5)  # the span that is measured
-        seen, took = [words for words in monitor.seen() if words[0][0] != "."], time.monotonic() - started
+        seen, took = [argv for argv in monitor.seen() if argv[0][0] != "."], time.monotonic() - started
     for standby in standbys:
         standby.close()
     eventually(lambda: not raw(valkey, "EXISTS", "redbolt_queue:{Leader}"))
@@ -167,8 +169,8 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
         holder.release()
     for waiter in waiters:
         waiter.result()
-    for name in *makers, "Leader":
+    for name in *factories, "Leader":
         # For a fair lock, a process sends three requests every 1.5 s: both ends of the span may have some.
-        edge = 3 if name == "Fair" else 0
+        allowance = 3 if name == "Fair" else 0
         with timing_check():
-            assert 0 < sum(name in words for words in seen) <= 2 * (2 * took + edge), name
+            assert 0 < sum(name in argv for argv in seen) <= 2 * (2 * took + allowance), name

@@ -10,19 +10,19 @@ from tests.support.clients import eventually
 from tests.support.contenders import WAIT_TIMEOUT
 from tests.support.deployments import command_calls
 
-pytestmark = pytest.mark.usefixtures("only_messages")
+pytestmark = pytest.mark.usefixtures("notifications_only")
 MS = 1_000_000
 
 
-def colleague_of(contenders, holder):
+def add_local_waiter(contenders, holder):
     """Another thread or task of the holder's process, waiting for the same lock."""
-    colleague = contenders.new()
-    colleague.lock = holder.lock
+    local_waiter = contenders.new()
+    local_waiter.lock = holder.lock
     waiters = holder.lock._wait_queue.waiters
     before = len(waiters)
-    colleague.acquire()
+    local_waiter.acquire()
     eventually(lambda: len(waiters) > before)
-    return colleague
+    return local_waiter
 
 
 def queued_holder(contenders, begin=lambda contender: contender.acquire(), **options):
@@ -43,10 +43,10 @@ def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
     contenders.lock_type = lock_type
     holder = queued_holder(contenders, max_handoffs=max_handoffs)
     other = contenders.waiter()
-    colleague = colleague_of(contenders, holder)
+    local_waiter = add_local_waiter(contenders, holder)
     clock(0.04)
     contenders.assert_served_in_order(
-        holder, *((other, colleague) if max_handoffs == 16 else (colleague, other))
+        holder, *((other, local_waiter) if max_handoffs == 16 else (local_waiter, other))
     )
 
 
@@ -55,18 +55,18 @@ def test_a_long_transaction_ends_the_turn(contenders, clock, monkeypatch):
     holder = queued_holder(contenders, contenders.transaction)
     holder.do(lambda: holder.acquisition.result().__setitem__("{name}stock", 1))
     other = contenders.waiter()
-    colleague = colleague_of(contenders, holder)
+    local_waiter = add_local_waiter(contenders, holder)
     clock(0.04)
     holder.commit()
-    contenders.assert_served_in_order(other, colleague)
+    contenders.assert_served_in_order(other, local_waiter)
 
 
 def waiting_process(contenders, count, begin=lambda contender: contender.acquire(), **options):
-    """Return so many callers of one process, which all waited when the first of them got the lock."""
+    """Return ``count`` callers of one process, which were all waiting when the first got the lock."""
     before = contenders.new().acquire().wait_until_held()
     first = begin(contenders.new(**options))
     contenders.wait_for_tickets(1)
-    callers = [first, *(colleague_of(contenders, first) for _ in range(count - 1))]
+    callers = [first, *(add_local_waiter(contenders, first) for _ in range(count - 1))]
     before.release()
     first.acquisition.result(WAIT_TIMEOUT)
     return callers
@@ -81,7 +81,7 @@ def test_a_long_turn_serves_earlier_waiters_up_to_max_handoffs_but_no_later_arri
     contenders.lock_type = lock_type
     callers = waiting_process(contenders, 3, max_handoffs=max_handoffs)
     other = contenders.waiter()
-    callers.append(colleague_of(contenders, callers[0]))
+    callers.append(add_local_waiter(contenders, callers[0]))
     clock(0.04)
     contenders.assert_served_in_order(*callers[:served], other, *callers[served:])
 
@@ -90,12 +90,12 @@ def test_a_long_transaction_hands_off_to_a_caller_that_waited_when_the_turn_bega
     contenders, clock, monkeypatch
 ):
     monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)
-    holder, colleague = waiting_process(contenders, 2, contenders.transaction)
+    holder, local_waiter = waiting_process(contenders, 2, contenders.transaction)
     holder.do(lambda: holder.acquisition.result().__setitem__("{name}stock", 1))
     other = contenders.waiter()
     clock(0.04)
     holder.commit()
-    contenders.assert_served_in_order(colleague, other)
+    contenders.assert_served_in_order(local_waiter, other)
 
 
 def assert_no_attempt_during_the_hold(contenders, queue, tries):
@@ -103,8 +103,8 @@ def assert_no_attempt_during_the_hold(contenders, queue, tries):
     that crosses the holder's release would overtake the other processes.
     """
     eventually(lambda: queue.known_first is not None and queue.known_first.listener is not None)
-    asked = command_calls(contenders.server, "PTTL")
-    eventually(lambda: command_calls(contenders.server, "PTTL") > asked + 1)
+    ttl_queries = command_calls(contenders.server, "PTTL")
+    eventually(lambda: command_calls(contenders.server, "PTTL") > ttl_queries + 1)
     assert queue.tries == tries
 
 
@@ -126,18 +126,18 @@ def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(
     contenders.assert_served_in_order(second, third)
 
 
-def test_the_turn_is_longer_on_a_distant_server(contenders, clock):
+def test_turn_is_longer_if_the_round_trip_time_is_high(contenders, clock):
     holder = queued_holder(contenders)
     ticket = holder.lock._wait_queue.ticket
     assert ticket.round_trip_ns > 0
     ticket.round_trip_ns = 10_000 * MS
     other = contenders.waiter()
-    colleague = colleague_of(contenders, holder)
+    local_waiter = add_local_waiter(contenders, holder)
     clock(0.04)
-    contenders.assert_served_in_order(holder, colleague, other)
+    contenders.assert_served_in_order(holder, local_waiter, other)
 
 
-def test_one_late_reply_barely_lengthens_the_turn():
+def test_one_late_reply_barely_raises_the_round_trip_estimate():
     assert turn_limits.updated_round_trip_ns(8 * MS, 900 * MS) == 9 * MS
     assert turn_limits.updated_round_trip_ns(900 * MS, MS) == MS
 
@@ -152,7 +152,7 @@ def test_one_late_reply_barely_lengthens_the_turn():
         (redbolt.Lock, {"max_handoffs": 17}, False),
     ],
 )
-def test_a_slow_loop_checks_the_queue_after_two_turns(
+def test_slow_loop_yields_after_two_holds_unless_max_handoffs_is_raised(
     engine_kind, valkey, clock, request, kind, options, yields
 ):
     lock = kind(valkey.url, request.node.name, engine=engine_kind, **options)

@@ -11,24 +11,24 @@ from tests.support.clients import eventually, raw
 from tests.support.contenders import ENTRIES, QUEUED_LOCK_TYPES, TICKETS, WAIT_TIMEOUT
 from tests.support.monitor import Monitor
 
-pytestmark = pytest.mark.usefixtures("only_messages")
+pytestmark = pytest.mark.usefixtures("notifications_only")
 STOCK = "{name}stock"
 
 
 @pytest.mark.parametrize("lock_type", QUEUED_LOCK_TYPES)
-def test_a_release_wakes_only_the_next(contenders, lock_type):
+def test_release_wakes_only_the_next_waiter(contenders, lock_type):
     contenders.lock_type = lock_type
-    line = [contenders.holder(), *(contenders.waiter() for _ in range(3))]
+    queued = [contenders.holder(), *(contenders.waiter() for _ in range(3))]
     assert all(0 < contenders.ask("TTL", key) <= 90 for key in (TICKETS, ENTRIES))
     with Monitor(contenders.server) as monitor:
-        contenders.assert_served_in_order(*line)
+        contenders.assert_served_in_order(*queued)
         seen = monitor.seen()
-    messages = [words[2].split()[1] for words in seen if words[0] == ".PUBLISH" and "mailbox" in words[1]]
+    messages = [argv[2].split()[1] for argv in seen if argv[0] == ".PUBLISH" and "mailbox" in argv[1]]
     assert len(messages) - messages.count("watch") <= 3
 
 
 @pytest.mark.parametrize("lock_type", QUEUED_LOCK_TYPES)
-def test_a_holder_that_comes_again_goes_to_the_end(contenders, lock_type):
+def test_holder_that_acquires_again_joins_the_end_of_the_queue(contenders, lock_type):
     contenders.lock_type = lock_type
     holder, *others = contenders.holder(), contenders.waiter(), contenders.waiter()
     holder.release()
@@ -39,7 +39,7 @@ def test_a_holder_that_comes_again_goes_to_the_end(contenders, lock_type):
     contenders.assert_served_in_order(*others, holder)
 
 
-def test_a_waiter_with_its_own_token_has_a_place(contenders):
+def test_waiter_with_its_own_token_is_served_in_queue_order(contenders):
     holder, own = contenders.holder(), contenders.new()
     own.acquisition = own.start(lambda: own.lock.acquire(token="mine"))
     contenders.wait_for_tickets(2)
@@ -51,18 +51,18 @@ def test_a_waiter_with_its_own_token_has_a_place(contenders):
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-def test_nothing_stays_in_the_tracking_table(contenders, lock_type):
+def test_queued_waiters_leave_no_keys_in_the_tracking_table(contenders, lock_type):
     contenders.lock_type = lock_type
     contenders.ask("FLUSHALL")
     contenders.assert_served_in_order(contenders.holder(), contenders.waiter(), contenders.waiter())
     eventually(lambda: contenders.ask("INFO", "stats")["tracking_total_keys"] == 0)
 
 
-def test_a_semaphore_serves_as_many_as_it_has_permits(contenders):
+def test_semaphore_admits_as_many_waiters_as_it_has_permits(contenders):
     contenders.lock_type = "Semaphore"
     holders = [contenders.new(permits=2).acquire().wait_until_held() for _ in range(2)]
-    line = [contenders.waiter(permits=2) for _ in range(4)]
-    for pair in (line[:2], line[2:]):
+    queued = [contenders.waiter(permits=2) for _ in range(4)]
+    for pair in (queued[:2], queued[2:]):
         assert not any(contender.acquisition.done() for contender in pair)
         for holder in holders:
             holder.release()
@@ -80,7 +80,7 @@ def test_names_that_differ_in_braces_have_separate_queues():
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])
-def test_a_multi_lock_gives_up_the_places_of_its_members(contenders, lock_type):
+def test_multi_lock_removes_the_queue_entries_of_its_members(contenders, lock_type):
     contenders.lock_type = lock_type
     holder, both = contenders.holder(), contenders.new()
     other = getattr(both.api, lock_type)(both.url, "other", engine=contenders.engine_kind, node_timeout=2)
@@ -90,7 +90,7 @@ def test_a_multi_lock_gives_up_the_places_of_its_members(contenders, lock_type):
     contenders.assert_served_in_order(holder, both, contenders.waiter())
 
 
-def test_a_holder_that_has_lost_its_lease_gives_up_its_place(contenders):
+def test_holder_that_lost_its_lease_leaves_the_queue_on_release(contenders):
     holder, waiter = contenders.holder(), contenders.waiter()
     contenders.ask("DEL", "name")
     with pytest.raises(LockLost):
@@ -113,7 +113,7 @@ def sellers(contenders):
 
 
 @pytest.mark.parametrize("value", [b"", b"3:a =\r\n\0\xff:", None, b"x" * 20_000], ids=lambda v: repr(v)[:9])
-def test_a_transaction_sees_what_the_one_before_has_written(contenders, sellers, value):
+def test_queued_transaction_reads_the_previous_transactions_write(contenders, sellers, value):
     first, second = sellers
     if value is not None:
         first.acquisition.result()[STOCK] = value
@@ -129,15 +129,15 @@ def test_a_transaction_begins_with_a_full_lease(contenders, sellers):
     with Monitor(contenders.server) as monitor:
         first.commit()
         second.acquisition.result(WAIT_TIMEOUT)
-        writes = [words for words in monitor.seen() if words[0] in ("SET", ".SET") and words[1] == "name"]
-    assert writes[-1][-1] == "30000"  # a renewal could hide a shorter one from PTTL
+        writes = [argv for argv in monitor.seen() if argv[0] in ("SET", ".SET") and argv[1] == "name"]
+    assert writes[-1][-1] == "30000"  # a renewal could hide a shorter lease from PTTL
     assert contenders.ask("PTTL", "name") > 15_000
     assert second.do(second.lock.left) > 15
     second.commit()
 
 
-def test_a_message_carries_no_data(contenders, sellers):
-    """Not even to a waiter of an earlier release, which asks for it by a digest."""
+def test_reservation_message_contains_no_transaction_data(contenders, sellers):
+    """This holds even for a waiter of an earlier release, which requests the data with a digest."""
     first, second = sellers
     [ticket] = contenders.ask("ZRANGE", TICKETS, 1, 1)
     assert contenders.ask("HGET", ENTRIES, ticket).split(b" ")[-1] == b""
@@ -146,20 +146,20 @@ def test_a_message_carries_no_data(contenders, sellers):
     with Monitor(contenders.server) as monitor:
         first.commit()
         assert second.acquisition.result(WAIT_TIMEOUT)[STOCK] == b"secret"
-        messages = [words[2] for words in monitor.seen() if words[0] == ".PUBLISH"]
+        messages = [argv[2] for argv in monitor.seen() if argv[0] == ".PUBLISH"]
     second.commit()
     assert [message.split(" ", 1)[1] for message in messages] == ["reserved 0"]
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster() as made:
-        yield made
+    with LocalCluster() as created:
+        yield created
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "Semaphore"])
-def test_in_a_cluster(cluster, contenders, lock_type):
+def test_waiters_are_served_in_order_in_a_cluster(cluster, contenders, lock_type):
     contenders.lock_type = contenders.name = lock_type
     contenders.url, contenders.server = cluster.url, SlotMove(cluster, lock_type).source
     contenders.assert_served_in_order(contenders.holder(), contenders.waiter(), contenders.waiter())
@@ -167,50 +167,52 @@ def test_in_a_cluster(cluster, contenders, lock_type):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a{b", "a}b", "a{}b"])
-def test_a_name_whose_queue_would_be_in_another_slot(cluster, contenders, name):
+def test_waiter_uses_no_queue_if_its_keys_would_be_in_another_slot(cluster, contenders, name):
     contenders.url, contenders.name = cluster.url, name
     holder, waiter = contenders.new().acquire().wait_until_held(), contenders.new().acquire()
     eventually(lambda: "no queue" in waiter.lock.waiting.reason)
     contenders.assert_served_in_order(holder, waiter)
 
 
-def serve_in_any_order(line):
-    while line:
-        [holder] = eventually(lambda: [contender for contender in line if contender.acquisition.done()], 5)
+def serve_in_any_order(queued):
+    while queued:
+        [holder] = eventually(lambda: [contender for contender in queued if contender.acquisition.done()], 5)
         holder.wait_until_held().release()
-        line.remove(holder)
+        queued.remove(holder)
 
 
 @pytest.mark.slow
-def test_a_slot_moves(cluster, contenders, quick_checks):
+def test_all_waiters_acquire_after_a_slot_migration(cluster, contenders, frequent_confirmations):
     move = SlotMove(cluster, "name")
     contenders.url, contenders.server = cluster.url, move.source
-    line = [
+    queued = [
         contenders.new(timeout=30).acquire().wait_until_held(),
         *(contenders.waiter(timeout=30) for _ in range(3)),
     ]
     move.begin()
     move.keys()
     move.end()
-    serve_in_any_order(line)
+    serve_in_any_order(queued)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["valkey"], indirect=True)
-def test_with_sentinels_and_a_failover(contenders, monkeypatch):
+def test_all_waiters_acquire_before_and_after_a_sentinel_failover(contenders, monkeypatch):
     with LocalSentinels(replicas=1) as group:
         contenders.url, contenders.server = group.url, group.primary
         contenders.assert_served_in_order(contenders.holder(), contenders.waiter(), contenders.waiter())
         monkeypatch.undo()
-        line = [contenders.holder(), contenders.waiter(), contenders.waiter()]
+        queued = [contenders.holder(), contenders.waiter(), contenders.waiter()]
         [replica] = [node for node in group.servers if node is not contenders.server]
         eventually(lambda: raw(replica, "ZCARD", TICKETS) == 3, 10)
         group.fail_over()
-        serve_in_any_order(line)
+        serve_in_any_order(queued)
 
 
 @pytest.mark.parametrize("lock_type", ["ReentrantLock", "FencedLock", "WriteLock"])
-def test_only_a_plain_reentrant_lock_takes_the_fast_path_and_all_reenter(contenders, monkeypatch, lock_type):
+def test_contended_locks_reenter_but_only_reentrant_lock_takes_the_fast_path(
+    contenders, monkeypatch, lock_type
+):
     monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
     contenders.lock_type = lock_type
     holder, other = contenders.holder(), contenders.waiter()

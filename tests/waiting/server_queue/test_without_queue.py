@@ -1,4 +1,4 @@
-"""Where there can be no queue, waiters watch the key or poll."""
+"""If the server-side queue is unavailable, waiters track the key or poll."""
 
 import re
 from contextlib import suppress
@@ -23,8 +23,12 @@ LOCK_TYPES = ["Lock", "ReentrantLock", "WriteLock", "Semaphore", "PlainSemaphore
 
 @pytest.fixture
 def permit(contenders):
-    def permit(*rights):
-        known = [right for right in rights if right[0] != "+" or has_command(contenders.server, right[1:])]
+    def permit(*permissions):
+        known = [
+            permission
+            for permission in permissions
+            if permission[0] != "+" or has_command(contenders.server, permission[1:])
+        ]
         contenders.ask("ACL", "SETUSER", "clerk", "reset", "on", ">secret", *known)
         contenders.url = contenders.url.replace("//", "//clerk:secret@")
 
@@ -32,37 +36,40 @@ def permit(contenders):
     contenders.ask("ACL", "DELUSER", "clerk")
 
 
-def least(lock_type):
+def minimal_permissions(lock_type):
     lock_type = lock_type.replace("Write", "ReadWrite")
     return [*HANDSHAKE_COMMANDS, *(f"+{name}" for name in COMMANDS[lock_type]), *ACL_PATTERNS[lock_type]]
 
 
-def waits_without_queue(contenders, holder, api="tracking"):
+def assert_waits_without_queue(contenders, holder, method="tracking"):
     waiter = contenders.new().acquire()
     lock = getattr(waiter.lock, "_lock", waiter.lock)
-    eventually(lambda: lock.waiting == api and re.search("no queue|not know or permit", lock.waiting.reason))
+    eventually(
+        lambda: lock.waiting == method and re.search("no queue|not know or permit", lock.waiting.reason)
+    )
     contenders.assert_served_in_order(holder, waiter)
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_the_least_rights(contenders, permit, lock_type):
+def test_user_with_minimal_permissions_waits_without_the_queue(contenders, permit, lock_type):
     contenders.lock_type = lock_type
-    permit(*least(lock_type))
-    waits_without_queue(contenders, contenders.new().acquire().wait_until_held())
+    permit(*minimal_permissions(lock_type))
+    assert_waits_without_queue(contenders, contenders.new().acquire().wait_until_held())
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
-def test_the_documented_rights_for_the_queue(contenders, permit, lock_type, only_messages):
+def test_documented_permissions_suffice_for_the_queue(contenders, permit, lock_type, notifications_only):
     contenders.lock_type = lock_type
     [row] = re.findall(r"^\| the optional \[waiter queue.*?\|(.*)", PERMISSIONS_PAGE.read_text(), re.M)
     permit(
-        *least(lock_type), *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row))
+        *minimal_permissions(lock_type),
+        *(word if word[0] in "~&" else f"+{word}" for word in re.findall("`(.*?)`", row)),
     )
     contenders.assert_served_in_order(contenders.holder(), contenders.waiter(), contenders.waiter())
 
 
 @pytest.mark.parametrize(
-    "lack",
+    "denied",
     [
         "-zadd",
         "-zrank",
@@ -77,19 +84,19 @@ def test_the_documented_rights_for_the_queue(contenders, permit, lock_type, only
         "-client|tracking",
     ],
 )
-def test_partial_rights(contenders, permit, lack):
+def test_waiter_falls_back_if_one_queue_permission_is_missing(contenders, permit, denied):
     holder = contenders.holder()
-    permit("allcommands", "~*", "&*", lack)
-    waits_without_queue(contenders, holder, "polling" if "tracking" in lack else "tracking")
+    permit("allcommands", "~*", "&*", denied)
+    assert_waits_without_queue(contenders, holder, "polling" if "tracking" in denied else "tracking")
 
 
 @pytest.mark.optional
 @pytest.mark.gate
-def test_a_sharding_proxy(contenders, tmp_path):
+def test_waiters_poll_behind_a_sharding_proxy(contenders, tmp_path):
     with sharding_proxy(contenders.nodes, tmp_path) as contenders.url:
-        holder, *waiters = everybody = [contenders.new() for _ in range(3)]
+        holder, *waiters = callers = [contenders.new() for _ in range(3)]
         # The proxy hangs up on deletes that it does not know.
-        for number, contender in enumerate(everybody * 2):
+        for number, contender in enumerate(callers * 2):
             with (
                 suppress(redbolt.ReleaseUnconfirmed),
                 redbolt.Lock(contender.url, f"{number}", engine=contenders.engine_kind),
@@ -104,10 +111,10 @@ def test_a_sharding_proxy(contenders, tmp_path):
         contenders.assert_served_in_order(*sorted(waiters, key=lambda waiter: not waiter.acquisition.done()))
 
 
-def test_the_queue_can_be_demanded(contenders, permit):
+def test_forced_queue_mode_uses_the_queue_or_raises_without_permissions(contenders, permit):
     holder, waiter = contenders.holder(), contenders.waiter(waiting="queue")
     assert waiter.lock.waiting == "queue"
-    permit(*least("Lock"))
+    permit(*minimal_permissions("Lock"))
     with pytest.raises(redbolt.SetupError, match=r"no queue on the server.*NOPERM"):
         contenders.new(waiting="queue").acquire().acquisition.result(WAIT_TIMEOUT)
     contenders.assert_served_in_order(holder, waiter)
@@ -117,7 +124,7 @@ def test_the_queue_can_be_demanded(contenders, permit):
     ("lock_type", "options"),
     [("FairLock", {}), ("Lock", {"local_queue": False})],
 )
-def test_the_queue_cannot_be_demanded_of_a_lock_without_one(valkey, lock_type, options):
+def test_forced_queue_mode_is_rejected_for_a_lock_without_a_queue(valkey, lock_type, options):
     with pytest.raises(ValueError, match="waiting='queue' needs"):
         getattr(redbolt, lock_type)(valkey.url, "name", waiting="queue", **options)
 

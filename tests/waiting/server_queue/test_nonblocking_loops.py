@@ -10,7 +10,7 @@ from tests.support.actors import APIS
 from tests.support.contenders import Contenders
 from tests.support.proxy import FaultProxy
 
-TRIES = {
+ACQUIRE_MODES = {
     "not blocking": ({}, {"blocking": False}),
     "no time": ({}, {"blocking_timeout": 0}),
     "little time": ({}, {"blocking_timeout": 0.005}),
@@ -20,31 +20,35 @@ TRIES = {
 
 @pytest.fixture(params=APIS)
 def contenders(request, engine_kind, valkeys):
-    with Contenders(request.param, engine_kind, valkeys) as made:
-        made.name = uuid.uuid4().hex  # the turns of an earlier test would count towards the run
-        yield made
+    with Contenders(request.param, engine_kind, valkeys) as created:
+        created.name = uuid.uuid4().hex  # an earlier test's holds would count towards the streak
+        yield created
 
 
-def begin_last_turn_of_run(holder, clock):
-    for turn in range(STREAK_HOLDS):
-        if turn:
+def begin_last_hold_of_streak(holder, clock):
+    for hold in range(STREAK_HOLDS):
+        if hold:
             holder.release()
         assert holder.do(lambda: holder.lock.acquire(blocking=False))
         clock(0.002)
 
 
 @pytest.mark.parametrize(
-    ("lock_type", "way"),
-    [*[("Lock", way) for way in TRIES], ("ReentrantLock", "not blocking"), ("Semaphore", "not blocking")],
+    ("lock_type", "mode"),
+    [
+        *[("Lock", mode) for mode in ACQUIRE_MODES],
+        ("ReentrantLock", "not blocking"),
+        ("Semaphore", "not blocking"),
+    ],
 )
-def test_after_a_run_the_waiter_in_the_queue_goes_first(contenders, clock, lock_type, way):
-    settings, arguments = TRIES[way]
+def test_nonblocking_loop_yields_to_a_queued_waiter_after_a_streak(contenders, clock, lock_type, mode):
+    settings, arguments = ACQUIRE_MODES[mode]
     contenders.lock_type = lock_type
     holder = contenders.new(**settings)
-    begin_last_turn_of_run(holder, clock)
+    begin_last_hold_of_streak(holder, clock)
     with FaultProxy(contenders.server) as proxy:
         waiter = contenders.waiter(url=proxy.url)
-        proxy.delay(up=0.15)  # longer than any pause of the holder, so the waiter wins no race
+        proxy.delay(up=0.15)  # longer than any delay of the holder, so the waiter wins no race
 
         holder.release()
         assert not holder.do(lambda: holder.lock.acquire(**arguments))
@@ -56,14 +60,14 @@ def test_after_a_run_the_waiter_in_the_queue_goes_first(contenders, clock, lock_
     holder.release()
 
 
-@pytest.mark.parametrize("rights", ["~*", "~{name}"])
-def test_after_a_run_a_lock_that_nobody_wants_is_acquired(contenders, clock, rights):
-    """Also by a user who may not read the queue."""
+@pytest.mark.parametrize("permissions", ["~*", "~{name}"])
+def test_nonblocking_loop_still_acquires_after_a_streak_if_nobody_waits(contenders, clock, permissions):
+    """This also holds for a user without permission to read the queue."""
     contenders.ask(
-        "ACL", "SETUSER", "loop", "reset", "on", ">secret", rights.format(name=contenders.name), "+@all"
+        "ACL", "SETUSER", "loop", "reset", "on", ">secret", permissions.format(name=contenders.name), "+@all"
     )
     holder = contenders.new(contenders.url.replace("//", "//loop:secret@"))
     for _ in range(2):
-        begin_last_turn_of_run(holder, clock)
+        begin_last_hold_of_streak(holder, clock)
         holder.release()
     contenders.ask("ACL", "DELUSER", "loop")

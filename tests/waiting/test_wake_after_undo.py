@@ -24,8 +24,8 @@ from tests.support.requests import InBackground
 from tests.support.tasks import AnyLock, AnyThreadLock, AsyncDeployment, ProxiedAsyncDeployment, in_tasks
 from tests.support.waiters import assert_no_keys_left, token_on
 
-SOON = 2.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or pause here."""
+MAX_WAKE_DELAY = 2.0 * SLACK
+"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
 LEASE = 60.0
 
 
@@ -39,11 +39,11 @@ async def take_and_release(lock: AnyLock, **arguments: Any) -> bool:
 @contextmanager
 def cancelled_when_granted(victim, engine):
     """Cancel a task in the loop iteration in which an attempt of it is granted, before it sees the reply."""
-    hit = []
+    cancelled = []
 
-    def strike(done):
+    def cancel_if_granted(done):
         if done.result():
-            hit.append(True)
+            cancelled.append(True)
             victim.cancel()
 
     def watch(sender):
@@ -51,43 +51,43 @@ def cancelled_when_granted(victim, engine):
 
         def watched(*arguments):
             future = attempt(*arguments)
-            if not hit and arguments[3].command is not QUEUE_JOIN and asyncio.current_task() is victim:
-                future.add_done_callback(strike)  # runs before the task's own callback
+            if not cancelled and arguments[3].command is not QUEUE_JOIN and asyncio.current_task() is victim:
+                future.add_done_callback(cancel_if_granted)  # runs before the task's own callback
             return future
 
         return mock.patch.object(sender, "attempt", watched)
 
     with watch(event_loop.loop_engine(engine)):
-        yield hit
+        yield cancelled
 
 
-@pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
+@pytest.mark.parametrize("local_queue", [False, True], ids=["each for itself", "in line"])
 @in_tasks
-async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
-    async_deployment: AsyncDeployment, line: bool, loop_kind: str
+async def test_other_waiters_acquire_if_a_task_is_cancelled_at_its_grant(
+    async_deployment: AsyncDeployment, local_queue: bool, loop_kind: str
 ) -> None:
     async_deployment.take()
     waiting: list[Task[bool]] = []
     for _ in range(4):
         ttl_query_count, lock = (
             async_deployment.ttl_query_count(),
-            async_deployment.lock(timeout=LEASE, local_queue=line),
+            async_deployment.lock(timeout=LEASE, local_queue=local_queue),
         )
         waiting.append(asyncio.create_task(take_and_release(lock)))
         await (
             async_deployment.wait_until_listening(ttl_query_count)
-            if not line or len(waiting) == 1
+            if not local_queue or len(waiting) == 1
             else asyncio.sleep(0)
         )
-    with cancelled_when_granted(waiting[0], lock._lock_engine) as hit:
+    with cancelled_when_granted(waiting[0], lock._lock_engine) as cancelled:
         async_deployment.free()
-        _, late = await asyncio.wait(waiting, timeout=SOON)
-    for task in late:
+        _, pending = await asyncio.wait(waiting, timeout=MAX_WAKE_DELAY)
+    for task in pending:
         task.cancel()
-    await asyncio.gather(*late, return_exceptions=True)
-    assert hit == [True]
+    await asyncio.gather(*pending, return_exceptions=True)
+    assert cancelled == [True]
     assert waiting[0].cancelled()
-    assert not late
+    assert not pending
     assert all(task.result() for task in waiting[1:])
     assert_no_keys_left(async_deployment.servers)
 
@@ -95,16 +95,16 @@ async def test_a_waiter_is_cancelled_as_the_lock_becomes_its(
 @pytest.mark.timing
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 @in_tasks
-async def test_a_try_that_was_answered_too_late(
+async def test_other_waiter_acquires_after_a_timed_out_attempt_is_undone(
     engine_kind: str, valkeys: LocalNodes, lock_type: str, loop_kind: str
 ) -> None:
-    """It acquires the lock after its time limit, and another waiter is refused before the undo."""
+    """The attempt is granted after its timeout, and another waiter is refused before the undo."""
     with ProxiedAsyncDeployment(lock_type, engine_kind, list(valkeys)) as async_deployment:
         async_deployment.take()
-        hasty = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
-        patient = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
+        short_timeout_lock = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=0.2 * SLACK)
+        long_timeout_lock = async_deployment.lock(timeout=LEASE, local_queue=False, node_timeout=10 * SLACK)
         tasks = []
-        for lock, wait in ((hasty, 0.6 * SLACK), (patient, None)):
+        for lock, wait in ((short_timeout_lock, 0.6 * SLACK), (long_timeout_lock, None)):
             ttl_query_count = async_deployment.ttl_query_count()
             tasks.append(asyncio.create_task(take_and_release(lock, blocking_timeout=wait)))
             await async_deployment.wait_until_listening(ttl_query_count)
@@ -113,14 +113,16 @@ async def test_a_try_that_was_answered_too_late(
         with suppress(redbolt.NodesUnavailable):
             assert not await tasks[0]
         async_deployment.clear_faults()
-        async with asyncio.timeout(SOON):
+        async with asyncio.timeout(MAX_WAKE_DELAY):
             assert await tasks[1]
         assert_no_keys_left(async_deployment.servers)
 
 
 @pytest.fixture(params=[0, 4], ids=["alone", "another thread reads"])
-def taken(request: pytest.FixtureRequest, async_deployment: AsyncDeployment) -> Iterator[AsyncDeployment]:
-    """A place whose lock another client holds. So many threads wait there for locks with other names."""
+def held_deployment(
+    request: pytest.FixtureRequest, async_deployment: AsyncDeployment
+) -> Iterator[AsyncDeployment]:
+    """A deployment whose lock another client holds. ``request.param`` threads wait there for other locks."""
     names = [f"other {number}" for number in range(request.param)]
     others = []
     for name in names:
@@ -132,24 +134,24 @@ def taken(request: pytest.FixtureRequest, async_deployment: AsyncDeployment) -> 
     yield async_deployment
     for name in names:
         async_deployment.free(name)
-    for one in others:
-        one.result()
+    for thread in others:
+        thread.result()
 
 
-@pytest.mark.parametrize("line", [False, True], ids=["each for itself", "in line"])
-def test_a_thread_is_interrupted_as_the_lock_becomes_its(
-    taken: AsyncDeployment, line: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("local_queue", [False, True], ids=["each for itself", "in line"])
+def test_other_waiters_acquire_if_a_thread_is_interrupted_at_its_grant(
+    held_deployment: AsyncDeployment, local_queue: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin, victims = WaitLoop.__init__, []
 
-    def begin_interrupted(turn, engine, queue, waiter, terms):
+    def begin_interrupted(wait_loop, engine, queue, waiter, terms):
         def interrupt(votes):
             if threading.current_thread() in victims:
                 victims.clear()
                 raise KeyboardInterrupt
             terms.granted(votes)
 
-        begin(turn, engine, queue, waiter, terms._replace(granted=interrupt))
+        begin(wait_loop, engine, queue, waiter, terms._replace(granted=interrupt))
 
     monkeypatch.setattr(WaitLoop, "__init__", begin_interrupted)
 
@@ -160,22 +162,22 @@ def test_a_thread_is_interrupted_as_the_lock_becomes_its(
 
     waiting = []
     for number in range(4):
-        ttl_query_count = taken.ttl_query_count()
-        lock = taken.thread_lock(timeout=LEASE, local_queue=line)
+        ttl_query_count = held_deployment.ttl_query_count()
+        lock = held_deployment.thread_lock(timeout=LEASE, local_queue=local_queue)
         waiting.append(InBackground(lambda lock=lock: work(lock)))  # type: ignore[misc]
-        if number == 0 or not line:
+        if number == 0 or not local_queue:
             eventually(
-                lambda ttl_query_count=ttl_query_count: taken.ttl_query_count() > ttl_query_count,
+                lambda ttl_query_count=ttl_query_count: held_deployment.ttl_query_count() > ttl_query_count,
                 what="it listens",
             )  # type: ignore[misc]
-    victims += waiting if not line else waiting[:1]
-    freed = taken.free()
-    ends = []
-    for one in waiting:
+    victims += waiting if not local_queue else waiting[:1]
+    freed = held_deployment.free()
+    results = []
+    for thread in waiting:
         try:
-            ends.append(one.result())
+            results.append(thread.result())
         except KeyboardInterrupt:
-            ends.append(False)
-    assert sorted(ends) == [False, True, True, True]
-    assert time.monotonic() - freed < SOON
-    eventually(lambda: not any(map(token_on, taken.servers)), what="the lock is free")
+            results.append(False)
+    assert sorted(results) == [False, True, True, True]
+    assert time.monotonic() - freed < MAX_WAKE_DELAY
+    eventually(lambda: not any(map(token_on, held_deployment.servers)), what="the lock is free")

@@ -1,4 +1,4 @@
-"""The usual ``join`` and ``leave`` of the queue's script, and each reason for using the general rules."""
+"""The fast paths for ``join`` and ``leave`` in the queue script, and each reason to take the general path."""
 
 import pytest
 import redis
@@ -7,9 +7,9 @@ from redbolt._redis.command_definition import source_of
 from tests.support.contenders import ENTRIES, TICKETS
 from tests.support.monitor import Monitor
 
-MAILBOX = "redbolt_mailbox:ab"
-LATER = 9 * 10**15
-PLACE = f"{MAILBOX} {LATER} 60000 "
+CHANNEL = "redbolt_mailbox:ab"
+FAR_FUTURE = 9 * 10**15
+ENTRY = f"{CHANNEL} {FAR_FUTURE} 60000 "
 TURN = "5 1 2 holder"
 NARROW_FORMAT = b"""
 local wide = string
@@ -26,7 +26,7 @@ end
 
 
 class Script:
-    """Runs the script on a server, where somebody listens to `MAILBOX`."""
+    """Runs the queue script on a server where a client is subscribed to `CHANNEL`."""
 
     def __init__(self, client):
         self.client = client
@@ -36,44 +36,44 @@ class Script:
         return self.client.eval(self.source, 3, "name", TICKETS, ENTRIES, *arguments)
 
     def join(self, ticket, arrival=""):
-        """Returns the arrival."""
-        return self.ask(ticket, arrival)[-1]
+        """Join the queue, and return the arrival time."""
+        return self.join_reply(ticket, arrival)[-1]
 
-    def ask(self, ticket, arrival=""):
-        """Join. Returns the words of the reply."""
-        return self.run("join", ticket, arrival, f"{MAILBOX} %d 600 ", 60_000).split()
+    def join_reply(self, ticket, arrival=""):
+        """Join the queue, and return the fields of the reply."""
+        return self.run("join", ticket, arrival, f"{CHANNEL} %d 600 ", 60_000).split()
 
-    def line_up(self, place=PLACE, turn=TURN):
-        """The holder has deleted the key, and two wait. The place of "next" is the given one."""
+    def fill_queue(self, entry=ENTRY, turn=TURN):
+        """Queue two waiters behind a holder that has deleted the key. ``entry`` belongs to "next"."""
         self.client.zadd(TICKETS, {"holder": 1, "next": 2, "last": 3})
-        self.client.hset(ENTRIES, mapping={"holder": PLACE, "next": place, "last": PLACE, "turn": turn})
+        self.client.hset(ENTRIES, mapping={"holder": ENTRY, "next": entry, "last": ENTRY, "turn": turn})
 
     def now(self):
         seconds, micros = self.client.time()
         return seconds * 10**6 + micros
 
-    def set_life(self, life_ms):
+    def set_ttl(self, ttl_ms):
         for key in (TICKETS, ENTRIES):
-            self.client.pexpire(key, life_ms)
+            self.client.pexpire(key, ttl_ms)
 
-    def lives_ms(self):
+    def ttls_ms(self):
         return [self.client.pttl(key) for key in (TICKETS, ENTRIES)]
 
 
 @pytest.fixture
 def script(nodes):
     with redis.Redis.from_url(nodes[0].url, protocol=2) as client, client.pubsub() as listener:
-        listener.subscribe(MAILBOX)
+        listener.subscribe(CHANNEL)
         assert listener.get_message(timeout=10)
         yield Script(client)
 
 
 def commands_of(monitor):
-    return " ".join(words[0][1:] for words in monitor.seen() if words[0].startswith("."))
+    return " ".join(argv[0][1:] for argv in monitor.seen() if argv[0].startswith("."))
 
 
-def test_the_usual_leave_reserves_the_lock_with_few_commands(script, nodes):
-    script.line_up()
+def test_fast_path_leave_reserves_the_lock_with_few_commands(script, nodes):
+    script.fill_queue()
     before = script.now()
 
     with Monitor(nodes[0]) as monitor:
@@ -87,34 +87,34 @@ def test_the_usual_leave_reserves_the_lock_with_few_commands(script, nodes):
 
 
 @pytest.mark.parametrize(
-    ("place", "turn", "value"),
+    ("entry", "turn", "value"),
     [
-        pytest.param(f"{MAILBOX} {10**15} 60000 ", TURN, b"last", id="lapsed place"),
-        pytest.param(f"redbolt_mailbox:cd {LATER} 60000 ", TURN, b"last", id="nobody listens"),
-        pytest.param(f"{MAILBOX} {LATER} 0 ", TURN, None, id="no reservation"),
-        pytest.param(f"{MAILBOX} {LATER} 60000 s", TURN, None, id="no permit"),
-        pytest.param(PLACE, "0 1 2 holder", None, id="free turn"),
-        pytest.param(PLACE, f"5 1 {LATER} next", None, id="turn has begun"),
+        pytest.param(f"{CHANNEL} {10**15} 60000 ", TURN, b"last", id="lapsed place"),
+        pytest.param(f"redbolt_mailbox:cd {FAR_FUTURE} 60000 ", TURN, b"last", id="nobody listens"),
+        pytest.param(f"{CHANNEL} {FAR_FUTURE} 0 ", TURN, None, id="no reservation"),
+        pytest.param(f"{CHANNEL} {FAR_FUTURE} 60000 s", TURN, None, id="no permit"),
+        pytest.param(ENTRY, "0 1 2 holder", None, id="free turn"),
+        pytest.param(ENTRY, f"5 1 {FAR_FUTURE} next", None, id="turn has begun"),
     ],
 )
-def test_an_unusual_leave_reserves_nothing_for_the_next(script, place, turn, value):
-    script.line_up(place, turn)
+def test_leave_makes_no_reservation_for_an_ineligible_next_waiter(script, entry, turn, value):
+    script.fill_queue(entry, turn)
 
     assert script.run("leave", "holder") == 1
     assert script.client.get("name") == value
 
 
-def test_a_leave_spares_the_key_of_another_client(script):
-    script.line_up()
+def test_leave_does_not_overwrite_another_clients_key(script):
+    script.fill_queue()
     script.client.set("name", "other")
 
     assert script.run("leave", "holder") == 1
     assert script.client.get("name") == b"other"
 
 
-def test_the_usual_join_takes_a_place_with_few_commands(script, nodes):
-    script.line_up()
-    script.set_life(90_000)
+def test_fast_path_join_adds_a_queue_entry_with_few_commands(script, nodes):
+    script.fill_queue()
+    script.set_ttl(90_000)
     script.client.set("name", "other", px=60_000)
     script.join("earlier")
     before = script.now()
@@ -124,40 +124,40 @@ def test_the_usual_join_takes_a_place_with_few_commands(script, nodes):
         assert commands_of(monitor) == "PTTL PTTL TIME ZADD HSET"
 
     assert before <= arrival <= script.now()
-    assert script.client.hget(ENTRIES, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
+    assert script.client.hget(ENTRIES, "new").decode() == f"{CHANNEL} {arrival + 60_000_000} 600 "
 
 
 @pytest.mark.parametrize("ttl_ms", [500, 600, 800])
-def test_a_newcomer_looks_again_when_the_key_expires(script, ttl_ms):
-    script.line_up()
-    script.set_life(90_000)
+def test_new_waiter_is_told_to_check_again_when_the_key_expires(script, ttl_ms):
+    script.fill_queue()
+    script.set_ttl(90_000)
     # Within one script the key cannot expire, however slow the machine is.
     script.source = b"redis.call('set', KEYS[1], 'other', 'PX', %d)\n%b" % (ttl_ms, script.source)
     before = script.now()
 
-    word, pause, _ = script.ask("new")
-    assert word == b"behind"
-    assert ttl_ms * 1000 - (script.now() - before) - 1000 <= int(pause) <= ttl_ms * 1000
+    status, delay_us, _ = script.join_reply("new")
+    assert status == b"behind"
+    assert ttl_ms * 1000 - (script.now() - before) - 1000 <= int(delay_us) <= ttl_ms * 1000
 
 
-def test_a_newcomer_at_a_free_lock_has_the_first_served(script):
-    script.line_up(turn="5 1 2 earlier")
-    script.set_life(90_000)
+def test_join_reserves_a_free_lock_for_the_first_ticket(script):
+    script.fill_queue(turn="5 1 2 earlier")
+    script.set_ttl(90_000)
 
-    assert script.ask("new", "?")[0] == b"behind"
+    assert script.join_reply("new", "?")[0] == b"behind"
     assert script.client.get("name") == b"holder"
 
 
-def test_a_join_that_is_sent_again_is_not_behind_itself(script):
+def test_retried_join_keeps_the_ticket_first_in_the_queue(script):
     script.client.set("name", "other", px=60_000)
 
-    assert [script.ask("first")[0] for _ in range(2)] == [b"watch", b"watch"]
+    assert [script.join_reply("first")[0] for _ in range(2)] == [b"watch", b"watch"]
 
 
-def test_times_are_whole_where_a_format_has_32_bits(script):
+def test_timestamps_do_not_overflow_if_lua_formats_32_bit_integers(script):
     script.source = NARROW_FORMAT + script.source
-    script.line_up()
-    script.set_life(90_000)
+    script.fill_queue()
+    script.set_ttl(90_000)
     before = script.now()
 
     script.run("leave", "holder")
@@ -165,33 +165,33 @@ def test_times_are_whole_where_a_format_has_32_bits(script):
 
     ends = int(script.client.hget(ENTRIES, "turn").split()[2])
     assert before <= ends - 60_000_000 <= arrival <= script.now()
-    assert script.client.hget(ENTRIES, "new").decode() == f"{MAILBOX} {arrival + 60_000_000} 600 "
+    assert script.client.hget(ENTRIES, "new").decode() == f"{CHANNEL} {arrival + 60_000_000} 600 "
 
 
-def test_a_confirmation_renews_the_expiry(script):
+def test_confirming_an_entry_renews_the_ttl_of_the_queue_keys(script):
     script.client.set("name", "other", px=60_000)
     arrival = script.join("first")
-    script.set_life(90_000)
+    script.set_ttl(90_000)
 
     script.join("first", arrival)
-    assert min(script.lives_ms()) > 90_000
+    assert min(script.ttls_ms()) > 90_000
 
 
-def test_a_newcomer_renews_an_expiry_that_is_near(script):
-    script.line_up()
-    script.set_life(30_000)
+def test_join_renews_the_queue_keys_if_they_expire_soon(script):
+    script.fill_queue()
+    script.set_ttl(30_000)
     script.client.set("name", "other", px=60_000)
 
     script.join("new")
-    assert min(script.lives_ms()) > 90_000
+    assert min(script.ttls_ms()) > 90_000
 
 
 @pytest.mark.parametrize("evicted", [TICKETS, ENTRIES], ids=["tickets", "places"])
-def test_a_key_that_was_evicted_gets_an_expiry_again(script, evicted):
-    script.line_up()
-    script.set_life(90_000)
+def test_join_recreates_an_evicted_queue_key_with_a_ttl(script, evicted):
+    script.fill_queue()
+    script.set_ttl(90_000)
     script.client.set("name", "other", px=60_000)
     script.client.delete(evicted)
 
     script.join("new")
-    assert min(script.lives_ms()) > 60_000
+    assert min(script.ttls_ms()) > 60_000

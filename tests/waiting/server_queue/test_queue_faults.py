@@ -1,4 +1,4 @@
-"""Waiters, messages and queues that get lost cost time, never exclusion."""
+"""Lost waiters, notifications and queue keys cause delays, but never break mutual exclusion."""
 
 import asyncio
 import gc
@@ -12,16 +12,20 @@ from tests.support.contenders import ENTRIES, TICKETS, WAIT_TIMEOUT
 
 
 @pytest.mark.timing
-def test_a_waiter_that_is_out_of_time_leaves(contenders, only_messages):
-    holder, hasty, last = contenders.holder(), contenders.waiter(blocking_timeout=0.4), contenders.waiter()
-    assert hasty.acquisition.result(WAIT_TIMEOUT) is False
+def test_timed_out_waiter_leaves_the_server_queue(contenders, notifications_only):
+    holder, timed_waiter, last = (
+        contenders.holder(),
+        contenders.waiter(blocking_timeout=0.4),
+        contenders.waiter(),
+    )
+    assert timed_waiter.acquisition.result(WAIT_TIMEOUT) is False
     contenders.wait_for_tickets(2)
     contenders.assert_served_in_order(holder, last)
 
 
 @pytest.mark.parametrize("contenders", ["tasks"], indirect=True)
 @pytest.mark.parametrize("is_first", [True, False])
-def test_a_cancelled_waiter_leaves(contenders, only_messages, is_first):
+def test_cancelled_waiter_leaves_the_server_queue(contenders, notifications_only, is_first):
     holder, waiter = (
         contenders.new().acquire().wait_until_held() if is_first else contenders.holder(),
         contenders.new(),
@@ -35,17 +39,17 @@ def test_a_cancelled_waiter_leaves(contenders, only_messages, is_first):
 
 
 def on_first_reservation(monkeypatch, action):
-    """Call ``action`` in place of taking that message."""
-    hear, actions = Ticket.apply_status, [action]
+    """Call ``action`` instead of handling the first "reserved" notification."""
+    original, actions = Ticket.apply_status, [action]
 
-    def changed(self, queue, word, *more):
-        return actions.pop()() if actions and word == b"reserved" else hear(self, queue, word, *more)
+    def patched(self, queue, status, *more):
+        return actions.pop()() if actions and status == b"reserved" else original(self, queue, status, *more)
 
-    monkeypatch.setattr(Ticket, "apply_status", changed)
+    monkeypatch.setattr(Ticket, "apply_status", patched)
     return actions
 
 
-def test_an_interrupted_waiter_passes_its_reservation_on(contenders, only_messages, monkeypatch):
+def test_an_interrupted_waiter_passes_its_reservation_on(contenders, notifications_only, monkeypatch):
     def interrupt():
         raise InterruptedError
 
@@ -56,15 +60,19 @@ def test_an_interrupted_waiter_passes_its_reservation_on(contenders, only_messag
     contenders.assert_served_in_order(last)
 
 
-def test_a_lost_message(contenders, only_messages, quick_checks, monkeypatch):
+def test_waiter_acquires_although_its_reservation_message_is_lost(
+    contenders, notifications_only, frequent_confirmations, monkeypatch
+):
     pending = on_first_reservation(monkeypatch, list)
     contenders.assert_served_in_order(contenders.holder(), contenders.waiter())
     assert not pending
 
 
-def test_a_lost_message_after_another_caller_has_met_an_outage(contenders, quick_checks, monkeypatch):
-    """That caller's attempt was under way when the waiter joined. Nobody else finds that the outage is
-    over.
+def test_waiter_recovers_from_a_lost_message_after_another_caller_saw_an_outage(
+    contenders, frequent_confirmations, monkeypatch
+):
+    """The other caller's attempt was in flight when the waiter joined. Only the waiter can detect that the
+    outage is over.
     """
     on_first_reservation(monkeypatch, list)
     holder, waiter = contenders.holder(), contenders.waiter()
@@ -74,21 +82,23 @@ def test_a_lost_message_after_another_caller_has_met_an_outage(contenders, quick
     assert queue.outage is None
 
 
-def test_a_sleeper_keeps_its_place_when_it_reconnects(contenders, only_messages):
-    line = [contenders.holder(), contenders.waiter(), contenders.waiter()]
+def test_waiter_keeps_its_queue_position_when_it_reconnects(contenders, notifications_only):
+    queued = [contenders.holder(), contenders.waiter(), contenders.waiter()]
     assert contenders.ask("CLIENT", "KILL", "TYPE", "pubsub") >= 2
     eventually(lambda: len(contenders.ask("PUBSUB", "CHANNELS")) >= 2)
-    contenders.assert_served_in_order(*line)
+    contenders.assert_served_in_order(*queued)
 
 
 @pytest.mark.parametrize("loss", [("DEL", TICKETS), ("DEL", ENTRIES), ("SCRIPT", "FLUSH")], ids=repr)
-def test_the_server_forgets_a_part_of_the_queue(contenders, quick_checks, loss):
-    line = [contenders.holder(), contenders.waiter()]
+def test_waiter_acquires_after_the_server_loses_a_queue_key_or_script(
+    contenders, frequent_confirmations, loss
+):
+    queued = [contenders.holder(), contenders.waiter()]
     contenders.ask(*loss)
-    contenders.assert_served_in_order(*line)
+    contenders.assert_served_in_order(*queued)
 
 
-def test_a_holder_that_never_releases(contenders, quick_checks):
+def test_waiter_acquires_when_an_abandoned_lease_expires(contenders, frequent_confirmations):
     holder, waiter = contenders.holder(), contenders.waiter()
     del holder.lock
     gc.collect()
@@ -97,8 +107,8 @@ def test_a_holder_that_never_releases(contenders, quick_checks):
 
 
 @pytest.mark.parametrize("dead", [1, 30])
-def test_places_that_have_expired_are_skipped(contenders, only_messages, dead):
-    """Also while other clients keep the lock busy, so that nobody sees it free."""
+def test_expired_queue_entries_are_skipped(contenders, notifications_only, dead):
+    """The entries are skipped even while other clients hold the lock, so that no waiter sees it free."""
     contenders.ask("SET", "name", "other", "PX", 30_000)
     for number in range(dead):
         contenders.ask("ZADD", TICKETS, 1, number)
@@ -109,8 +119,8 @@ def test_places_that_have_expired_are_skipped(contenders, only_messages, dead):
     contenders.assert_served_in_order(waiter)
 
 
-def test_a_dead_first_of_an_earlier_release_is_skipped(contenders):
-    """It has no place with a deadline."""
+def test_dead_first_waiter_of_an_earlier_release_is_skipped(contenders):
+    """Such a waiter has no queue entry with a deadline."""
     holder = contenders.new().acquire().wait_until_held()
     contenders.ask("ZADD", TICKETS, 1, "dead")
     contenders.assert_served_in_order(holder, contenders.waiter())
@@ -121,7 +131,7 @@ def test_a_redlock_leaves_the_queue_without_the_watchdog(contenders, monkeypatch
     """A process that ends by os._exit gives the watchdog no time to send an undo."""
     contenders.lock_type = "RedLock"
     holder = contenders.holder()
-    # The other nodes may have granted it first. Its release would then leave out the node of the queue.
+    # The other nodes may have granted the lock first. The release would then skip the queue's node.
     holder.do(lambda: holder.lock.lease.touch((1 << len(contenders.nodes)) - 1))
     monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     contenders.assert_served_in_order(holder)

@@ -1,4 +1,4 @@
-"""Waiters share a connection, and the answer to a query does not say which of them has asked.
+"""Waiters share a connection, and the reply to a TTL query does not say which waiter sent the query.
 
 The dispatcher here has no connection: the tests give it the events in the order in which a server may send
 them.
@@ -21,7 +21,7 @@ ABSENT, HELD = -2, 30_000
 
 class UnconnectedDispatcher(Dispatcher):
     def track(self, key, nodes, node_timeout_ns, channel):
-        """Send nothing: the test answers."""
+        """Send nothing: the test supplies the replies."""
 
 
 class SharedDispatcher:
@@ -46,15 +46,15 @@ class SharedDispatcher:
         self._dispatcher.notify(what, 0, self._engine.key_id(name) if name else 0, value)
         for watch in self._watches:
             while watch.listener.events:
-                event, index, _, heard = watch.listener.events.pop(0)
-                watch.handle_event(None, event, index, heard, now_ns())
+                event, index, _, event_value = watch.listener.events.pop(0)
+                watch.handle_event(None, event, index, event_value, now_ns())
 
-    def answer(self, ttl_ms):
+    def report_ttl(self, ttl_ms):
         self.send(TTL_REPORTED, self._spec.key, ttl_ms)
 
 
-def tries(watch):
-    """Whether a waiter tries now. If so, it is refused."""
+def attempt_if_due(watch):
+    """Return whether the waiter's next attempt is due. If so, record the attempt as refused."""
     is_due = watch.free_ns() <= now_ns()
     if is_due:
         watch.note_refusal(now_ns())
@@ -62,50 +62,50 @@ def tries(watch):
 
 
 @pytest.fixture
-def scene(valkey, engine_kind):
+def shared(valkey, engine_kind):
     return SharedDispatcher(redbolt.FairLock(valkey.url, "name", engine=engine_kind))
 
 
 @pytest.mark.parametrize("reconnects", [False, True])
-def test_a_release_between_the_answer_for_another_waiter_and_the_subscription(scene, reconnects):
-    first, second = scene.waiter(b"first"), scene.waiter(b"second")
+def test_release_between_another_waiters_ttl_reply_and_subscribing_is_noticed(shared, reconnects):
+    first, second = shared.waiter(b"first"), shared.waiter(b"second")
     if reconnects:
-        scene.answer(HELD)
-        scene.answer(HELD)
-        scene.send(NODE_READY)
+        shared.report_ttl(HELD)
+        shared.report_ttl(HELD)
+        shared.send(NODE_READY)
         for watch in (first, second):
             watch.listen(None, now_ns(), NEVER)
 
-    scene.answer(HELD)  # for the first
-    assert tries(second)
-    assert not tries(second)
+    shared.report_ttl(HELD)  # the reply to the first waiter
+    assert attempt_if_due(second)
+    assert not attempt_if_due(second)
 
-    scene.answer(ABSENT)  # its own; the message of the release came before it had subscribed
-    assert tries(second)
-    assert not tries(second)
-
-
-def test_a_later_waiter_costs_no_attempt_while_the_lock_is_held(scene):
-    first = scene.waiter(b"first")
-    scene.answer(HELD)
-    assert tries(first)
-
-    second = scene.waiter(b"second")
-    scene.answer(HELD)
-    assert tries(second)
-    assert not tries(first)
-
-    scene.send(KEY_CHANGED, b"first")
-    assert tries(first)
-    assert not tries(second)
+    shared.report_ttl(ABSENT)  # the second waiter's reply; the release was published before it subscribed
+    assert attempt_if_due(second)
+    assert not attempt_if_due(second)
 
 
-def test_a_waiter_for_a_reentrant_lock_also_gets_its_own_answer(valkey, engine_kind):
-    scene = SharedDispatcher(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
-    scene.waiter(b"of another type of lock")
-    watch = scene.waiter(b"own")
+def test_new_waiter_triggers_no_extra_attempt_by_an_earlier_waiter(shared):
+    first = shared.waiter(b"first")
+    shared.report_ttl(HELD)
+    assert attempt_if_due(first)
 
-    scene.answer(HELD)
-    assert not tries(watch)
-    scene.answer(ABSENT)
-    assert tries(watch)
+    second = shared.waiter(b"second")
+    shared.report_ttl(HELD)
+    assert attempt_if_due(second)
+    assert not attempt_if_due(first)
+
+    shared.send(KEY_CHANGED, b"first")
+    assert attempt_if_due(first)
+    assert not attempt_if_due(second)
+
+
+def test_reentrant_waiter_acts_on_its_own_ttl_reply_after_another_waiters(valkey, engine_kind):
+    shared = SharedDispatcher(redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind))
+    shared.waiter(b"of another type of lock")
+    watch = shared.waiter(b"own")
+
+    shared.report_ttl(HELD)
+    assert not attempt_if_due(watch)
+    shared.report_ttl(ABSENT)
+    assert attempt_if_due(watch)

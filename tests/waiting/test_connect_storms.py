@@ -24,10 +24,10 @@ from tests.support.proxy import FaultProxy
 from tests.support.timing_checks import timing_check
 
 THREADS = 8
-APART = 0.1  # seconds between two connects of a process to an unavailable node
+CONNECT_INTERVAL = 0.1  # seconds between two connects of a process to an unavailable node
 
 
-class Hammer:
+class LoadGenerator:
     """Threads that each acquire and release a lock of their own, until the end of the block."""
 
     def __init__(self, urls: list[str], engine_kind: str, api: str) -> None:
@@ -56,10 +56,10 @@ class Hammer:
                 self.faults[str(error.causes) or str(error)] += 1
             time.sleep(random.uniform(0, 0.004))
 
-    def __enter__(self) -> Hammer:
+    def __enter__(self) -> LoadGenerator:
         for thread in self._threads:
             thread.start()
-        self.served()
+        self.wait_for_progress()
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -69,14 +69,14 @@ class Hammer:
         self._actors.close()
 
     @contextlib.contextmanager
-    def resting(self):
+    def paused(self):
         """No request is in flight during this block."""
         with contextlib.ExitStack() as stack:
             for mutex in self._in_cycle:
                 stack.enter_context(mutex)
             yield
 
-    def served(self) -> None:
+    def wait_for_progress(self) -> None:
         """Wait until each thread has done some more cycles."""
         before = list(self.cycles)
         eventually(lambda: all(now > then + 2 for now, then in zip(self.cycles, before, strict=True)))
@@ -91,7 +91,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
 ) -> None:
     """This holds for any number of threads, and although each connect succeeds at first."""
     urls = [server.url for server in valkeys][:count]
-    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url, *urls[1:]], engine_kind, api) as hammer:
+    with FaultProxy(valkeys[0]) as proxy, LoadGenerator([proxy.url, *urls[1:]], engine_kind, api) as load:
         valkeys[0].kill()  # from here on the proxy accepts connections, and resets them
         before = len(proxy.accepted)
         time.sleep(1.2)
@@ -99,47 +99,49 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
         with timing_check():
             assert accepted
             took = time.monotonic() - accepted[0]
-            assert 3 <= len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
-            pauses = [later - at for at, later in itertools.pairwise(accepted[1:])]
-            assert max(pauses) - min(pauses) > 0.001, "they are random"
-            assert hammer.faults or count > 1
+            assert 3 <= len(accepted) <= took / CONNECT_INTERVAL + 2, [
+                round(at - accepted[0], 3) for at in accepted
+            ]
+            intervals = [later - at for at, later in itertools.pairwise(accepted[1:])]
+            assert max(intervals) - min(intervals) > 0.001, "they are random"
+            assert load.faults or count > 1
         valkeys[0].start(empty=True)
         started = time.monotonic()
         eventually(lambda: proxy.open_connections > 0, 1, "it is found soon")
-        hammer.served()
+        load.wait_for_progress()
         with timing_check():
             assert time.monotonic() - started < 1.5 * SLACK
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", [["native"], ["pure"], ["native", "pure"]], ids=["native", "pure", "both"])
-def test_all_locks_of_a_process_connect_at_one_pace(valkeys: LocalNodes, kinds: list[str]) -> None:
+def test_all_locks_of_a_process_share_one_reconnect_rate_limit(valkeys: LocalNodes, kinds: list[str]) -> None:
     """This includes locks on one node and on five, on another database of the node, and of both engines."""
     urls = [server.url for server in valkeys]
     with FaultProxy(valkeys[0]) as proxy, contextlib.ExitStack() as stack:
         for engine_kind in kinds:
-            stack.enter_context(Hammer([proxy.url], engine_kind, "threads"))
-            stack.enter_context(Hammer([f"{proxy.url}/1"], engine_kind, "threads"))
-            stack.enter_context(Hammer([proxy.url, *urls[1:]], engine_kind, "threads"))
+            stack.enter_context(LoadGenerator([proxy.url], engine_kind, "threads"))
+            stack.enter_context(LoadGenerator([f"{proxy.url}/1"], engine_kind, "threads"))
+            stack.enter_context(LoadGenerator([proxy.url, *urls[1:]], engine_kind, "threads"))
         valkeys[0].kill()
         # At first, late replies mark the node as available, and the busy proxy accepts old connects late. So
-        # one of three periods has to be calm.
+        # only one of three periods has to meet the limit.
         for _ in range(3):
             before = len(proxy.accepted)
             time.sleep(1.2)
             accepted = proxy.accepted[before:]
             took = time.monotonic() - accepted[0]
-            if 3 <= len(accepted) <= took / APART + 2:
+            if 3 <= len(accepted) <= took / CONNECT_INTERVAL + 2:
                 break
         else:
             pytest.fail(f"too many connects: {[round(at - accepted[0], 2) for at in accepted]}")
         valkeys[0].start(empty=True)
 
 
-def test_one_connect_finds_out_whether_a_node_is_there(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_unresponsive_node_is_probed_by_one_connect_at_a_time(engine_kind: str, valkeys: LocalNodes) -> None:
     """All connections end, and new ones get no reply. The threads do not each try to connect."""
-    with FaultProxy(valkeys[0]) as proxy, Hammer([proxy.url], engine_kind, "threads") as hammer:
-        with hammer.resting():  # a reply that is read after the reset would mark the node as available
+    with FaultProxy(valkeys[0]) as proxy, LoadGenerator([proxy.url], engine_kind, "threads") as load:
+        with load.paused():  # a reply that is read after the reset would mark the node as available
             before = len(proxy.accepted)
             proxy.blackhole()
             proxy.reset_connections()
@@ -147,30 +149,30 @@ def test_one_connect_finds_out_whether_a_node_is_there(engine_kind: str, valkeys
         eventually(lambda: len(proxy.accepted) >= before + 4)
         accepted = proxy.accepted[before:]
         took = accepted[-1] - started
-        assert len(accepted) <= took / APART + 2, [round(at - accepted[0], 3) for at in accepted]
+        assert len(accepted) <= took / CONNECT_INTERVAL + 2, [round(at - accepted[0], 3) for at in accepted]
         proxy.clear_faults()
-        hammer.served()
+        load.wait_for_progress()
 
 
 @pytest.mark.parametrize("api", ["threads", "tasks"])
-def test_connections_that_are_killed_are_replaced_without_a_fault(
+def test_killed_connections_fail_only_the_requests_in_flight(
     engine_kind: str, api: str, valkeys: LocalNodes
 ) -> None:
     """One connect shows that the server is available, and only requests in progress fail meanwhile. The
     server only counts as unavailable if a new connection is killed, too, before it was used.
     """
-    calm = 0
-    with Hammer([valkeys[0].url], engine_kind, api) as hammer:
+    clean_rounds = 0
+    with LoadGenerator([valkeys[0].url], engine_kind, api) as load:
         for _ in range(10):
-            before = hammer.faults.total()
+            before = load.faults.total()
             raw(valkeys[0], "CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-            hammer.served()
-            calm += hammer.faults.total() <= before + 2 * THREADS
-    assert calm >= 7, hammer.faults
+            load.wait_for_progress()
+            clean_rounds += load.faults.total() <= before + 2 * THREADS
+    assert clean_rounds >= 7, load.faults
 
 
 @pytest.mark.slow
-def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_fifty_processes_do_not_flood_a_restarting_node(engine_kind: str, valkeys: LocalNodes) -> None:
     """No acquire fails, since four of five nodes are available. The fifth is not flooded when it is back."""
     count = 50 if SLACK == 1 else 12  # a sanitizer needs more memory for each process
     with FaultProxy(valkeys[0]) as proxy:
@@ -183,12 +185,12 @@ def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: Loc
             valkeys[0].kill()
             before, killed = len(proxy.accepted), time.monotonic()
             time.sleep(1)
-            away = len(proxy.accepted) - before
-            assert away <= count * ((time.monotonic() - killed) / APART + 2)
+            outage_connects = len(proxy.accepted) - before
+            assert outage_connects <= count * ((time.monotonic() - killed) / CONNECT_INTERVAL + 2)
             valkeys[0].start(empty=True)
             try:
                 eventually(lambda: proxy.open_connections >= count, 90)
-                assert len(proxy.accepted) - before - away <= 3 * count
+                assert len(proxy.accepted) - before - outage_connects <= 3 * count
             finally:  # a connection is also missing if its process has failed, and this tells why
                 send_line(process)
                 results = json.loads(finish(process, 60))
@@ -200,56 +202,60 @@ def test_fifty_processes_at_the_restart_of_a_node(engine_kind: str, valkeys: Loc
 def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
     engine_kind: str, valkeys: LocalNodes, clock
 ) -> None:
-    """It is used again at once, and gets no undos for keys that have expired long ago."""
+    """The node gets no undos for keys that expired long ago."""
     urls = [server.url for server in valkeys]
     lock = redbolt.RedLock(urls, "name", 10, engine=engine_kind, node_timeout=1.0 * SLACK)
-    alone = redbolt.Lock(urls[0], "alone", 10, engine=engine_kind, blocking=False)
-    with lock, alone:
+    single_lock = redbolt.Lock(urls[0], "alone", 10, engine=engine_kind, blocking=False)
+    with lock, single_lock:
         pass
     valkeys[0].kill()
     for _ in range(20):
         with lock:
             pass
     with pytest.raises(NodesUnavailable):
-        alone.acquire()
+        single_lock.acquire()
     clock(3600)
     for _ in range(3):
         with lock:
             pass
         with pytest.raises(NodesUnavailable):
-            alone.acquire()
+            single_lock.acquire()
     valkeys[0].start(empty=True)
     raw(valkeys[0], "CONFIG", "RESETSTAT")
     started = time.monotonic()
-    assert alone.acquire(blocking=True, blocking_timeout=5 * SLACK)
+    assert single_lock.acquire(blocking=True, blocking_timeout=5 * SLACK)
     assert time.monotonic() - started < 3 * SLACK
-    alone.release()
+    single_lock.release()
     before = command_calls(valkeys[0], "SET")
 
-    def takes_part() -> bool:
+    def is_node_used() -> bool:
         with lock:
             pass
         return command_calls(valkeys[0], "SET") > before
 
-    eventually(takes_part)
+    eventually(is_node_used)
     recent = 6  # attempts since the clock has moved may need an undo; the twenty before must get none
     assert command_calls(valkeys[0], "DELIFEQ", "EVAL") <= command_calls(valkeys[0], "SET") + recent
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_without_descriptors(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_descriptor_exhaustion_fails_only_new_connections(engine_kind: str, valkeys: LocalNodes) -> None:
     urls = [server.url for server in valkeys]
-    for some in (urls[:1], urls):
-        with program("many_processes", "without_descriptors", urls=some, engine_kind=engine_kind) as process:
+    for lock_urls in (urls[:1], urls):
+        with program(
+            "many_processes", "without_descriptors", urls=lock_urls, engine_kind=engine_kind
+        ) as process:
             finish(process)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("what", ["names", "ports"])
-def test_on_a_network_of_its_own(engine_kind: str, what: str) -> None:
+@pytest.mark.parametrize("scenario", ["names", "ports"])
+def test_dns_failure_or_port_exhaustion_does_not_affect_working_connections(
+    engine_kind: str, scenario: str
+) -> None:
     """Host names that the name server does not resolve in time, and no free local port."""
-    with program("network_namespace", what, engine_kind=engine_kind) as process:
+    with program("network_namespace", scenario, engine_kind=engine_kind) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == 77:
             pytest.skip(f"cannot create a network namespace: {errors.strip()}")

@@ -1,4 +1,6 @@
-"""The next waiter's attempt waits at the server. See `redbolt._waiting.pipelined_acquire`."""
+"""Pipelined acquire: the next waiter's attempt blocks on the server. See
+`redbolt._waiting.pipelined_acquire`.
+"""
 
 import signal
 import sys
@@ -21,7 +23,7 @@ from tests.support.requests import InBackground
 from tests.support.round_trips import Network
 
 NAME = "order"
-pytestmark = pytest.mark.usefixtures("only_messages", "stays_hot")
+pytestmark = pytest.mark.usefixtures("notifications_only", "stays_hot")
 
 
 @pytest.fixture
@@ -31,23 +33,23 @@ def stays_hot(monkeypatch):
 
 
 @pytest.fixture
-def patient(monkeypatch):
-    """An attempt waits at its door until the test opens that."""
+def long_pop_timeout(monkeypatch):
+    """Make a pipelined acquire block until the test pushes to its wake-up key."""
     monkeypatch.setattr(pipelined_acquire, "_POP_SECONDS", b"20")
     monkeypatch.setattr(pipelined_acquire, "_ALLOWANCE_NS", 20_000_000_000)
 
 
 @pytest.fixture
 def front(node):
-    redbolt.close()  # the queues of earlier tests remember their doors
+    redbolt.close()  # the queues of earlier tests cache their pipelining state
     raw(node, "CONFIG", "RESETSTAT")
-    with QueueFront(node.url, NAME) as made:
-        yield made
+    with QueueFront(node.url, NAME) as created:
+        yield created
 
 
-def take_turn(front, acquire, **line):
-    """Start an acquire, and move the queue on until that is next. Returns its thread."""
-    front.fill_queue(**line)
+def start_next_waiter(front, acquire, **queue_options):
+    """Start an acquire, and advance the queue until that acquire is next. Return its thread."""
+    front.fill_queue(**queue_options)
     waiter = InBackground(acquire)
     front.await_waiter()
     front.release("holder")
@@ -55,10 +57,10 @@ def take_turn(front, acquire, **line):
 
 
 def hot_lock(front, url, engine_kind, **options):
-    """A lock that has been in the queue, and so takes its next turn on the fast path."""
+    """A lock that has been queued before, so its next acquire takes the contended fast path."""
     lock = redbolt.Lock(url, NAME, engine=engine_kind, thread_local=False, **options)
-    for _ in range(2):  # the server also shows which commands it has
-        waiter = take_turn(front, lock.acquire, zeros="")
+    for _ in range(2):  # this also detects which commands the server supports
+        waiter = start_next_waiter(front, lock.acquire, zeros="")
         front.release("successor")
         assert waiter.result()
         lock.release()
@@ -66,19 +68,19 @@ def hot_lock(front, url, engine_kind, **options):
     return lock
 
 
-def at_door(front, lock):
-    waiter = take_turn(front, lock.acquire)
+def start_pipelined_acquire(front, lock):
+    waiter = start_next_waiter(front, lock.acquire)
     eventually(front.blocked, what="the attempt waits at the door")
     return waiter
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_pop_timeout")
 @pytest.mark.parametrize("turns_left", [10, 11])
-def test_a_release_opens_the_door(node, front, engine_kind, turns_left):
+def test_release_unblocks_the_pipelined_acquire(node, front, engine_kind, turns_left):
     lock = hot_lock(front, node.url, engine_kind)
     front.client.zadd(front.wake_up_keys[0], {"left over": 0})
     front.client.zadd(front.wake_up_keys[1], {"left over": 0})
-    waiter = take_turn(front, lock.acquire, turns_left=turns_left)
+    waiter = start_next_waiter(front, lock.acquire, turns_left=turns_left)
     eventually(front.blocked)
     assert not lock.held
 
@@ -90,10 +92,10 @@ def test_a_release_opens_the_door(node, front, engine_kind, turns_left):
     lock.release()
 
 
-@pytest.mark.usefixtures("patient")
-def test_it_waits_through_a_short_free_turn(node, front, engine_kind):
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_pipelined_acquire_stays_blocked_during_a_short_free_turn(node, front, engine_kind):
     lock = hot_lock(front, node.url, engine_kind)
-    waiter = take_turn(front, lock.acquire, turns_left=0)
+    waiter = start_next_waiter(front, lock.acquire, turns_left=0)
     eventually(front.blocked)
     assert not front.client.exists(NAME)
 
@@ -103,29 +105,29 @@ def test_it_waits_through_a_short_free_turn(node, front, engine_kind):
     lock.release()
 
 
-def test_a_door_that_nobody_uses_expires(front):
+def test_unused_wake_up_key_expires(front):
     front.fill_queue(zeros="00")
     front.release("holder")
 
-    assert sorted(0 < front.client.pttl(door) <= 600 for door in front.wake_up_keys) == [False, True]
+    assert sorted(0 < front.client.pttl(key) <= 600 for key in front.wake_up_keys) == [False, True]
 
 
-@pytest.mark.usefixtures("patient")
-def test_validity_counts_from_before_the_wait(node, front, engine_kind):
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_validity_counts_from_when_the_pipelined_acquire_was_sent(node, front, engine_kind):
     lock = hot_lock(front, node.url, engine_kind, timeout=100)
-    waiter = at_door(front, lock)
+    waiter = start_pipelined_acquire(front, lock)
     sent_before_ns = now_ns()
     eventually(lambda: now_ns() > sent_before_ns + 20_000_000)
     front.release("successor")
     assert waiter.result()
 
     waited = (now_ns() - sent_before_ns) / 1e9
-    assert lock.left() <= 100 - 1.002 - waited  # less the drift
+    assert lock.left() <= 100 - 1.002 - waited  # minus the drift
     lock.release()
 
 
-@pytest.mark.usefixtures("patient")
-def test_an_interrupted_attempt_is_undone(node, front, engine_kind):
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_interrupted_pipelined_acquire_is_undone(node, front, engine_kind):
     lock = hot_lock(front, node.url, engine_kind)
 
     def interrupt():
@@ -145,10 +147,10 @@ def test_an_interrupted_attempt_is_undone(node, front, engine_kind):
     assert not lock.held
 
 
-@pytest.mark.usefixtures("patient")
-def test_a_connection_that_ends_at_the_door_is_granted_nothing(node, front, engine_kind):
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_waiter_still_acquires_if_its_blocked_connection_is_killed(node, front, engine_kind):
     lock = hot_lock(front, node.url, engine_kind)
-    waiter = at_door(front, lock)
+    waiter = start_pipelined_acquire(front, lock)
     [blocked] = [client for client in front.client.client_list() if "b" in client["flags"]]
     front.client.client_kill_filter(_id=blocked["id"])
     front.release("successor")
@@ -159,7 +161,7 @@ def test_a_connection_that_ends_at_the_door_is_granted_nothing(node, front, engi
 
 
 @pytest.mark.parametrize("hz", [10, pytest.param(1, marks=pytest.mark.slow)])
-def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
+def test_timed_out_pipelined_acquire_logs_nothing_and_is_not_retried(
     node, front, engine_kind, hz, caplog, monkeypatch
 ):
     monkeypatch.setattr(pipelined_acquire, "_BACKOFFS_MS", [60_000])
@@ -167,13 +169,13 @@ def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
     with ExitStack() as stack:
         stack.callback(front.client.config_set, "hz", 10)
         front.client.config_set("hz", hz)
-        waiter = take_turn(front, lock.acquire)
+        waiter = start_next_waiter(front, lock.acquire)
         eventually(lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused")
     front.release("successor")
     assert waiter.result()
     lock.release()
 
-    waiter = take_turn(front, lock.acquire)
+    waiter = start_next_waiter(front, lock.acquire)
     front.release("successor")
     assert waiter.result()
     lock.release()
@@ -181,9 +183,9 @@ def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
     assert not caplog.records
 
 
-@pytest.mark.usefixtures("patient")
+@pytest.mark.usefixtures("long_pop_timeout")
 @pytest.mark.parametrize(
-    ("options", "line"),
+    ("options", "queue_options"),
     [
         pytest.param({}, {"zeros": ""}, id="behind an earlier version"),
         pytest.param({}, {"turns_left": 1}, id="before a free turn"),
@@ -192,9 +194,11 @@ def test_a_door_that_stays_shut_is_no_fault_and_is_not_polled(
         pytest.param({"blocking_timeout": 15}, {}, id="deadline within the wait"),
     ],
 )
-def test_no_attempt_ahead(node, front, engine_kind, options, line):
+def test_acquire_is_not_pipelined_if_the_queue_state_or_timeouts_forbid_it(
+    node, front, engine_kind, options, queue_options
+):
     lock = hot_lock(front, node.url, engine_kind, **options)
-    waiter = take_turn(front, lock.acquire, **line)
+    waiter = start_next_waiter(front, lock.acquire, **queue_options)
     front.release("successor")
 
     assert waiter.result()
@@ -218,13 +222,13 @@ def test_a_task_does_not_block_the_connection_of_its_loop(node, front, engine_ki
             eventually(lambda: not front.client.exists(front.tickets))
 
 
-@pytest.mark.usefixtures("patient")
-def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_kind):
-    channels = "resetchannels", "&redbolt_mailbox:*"  # Redis 6.2 begins with all of them
-    rights = "on", ">secret", f"~{NAME}", "~redbolt_queue:*", *channels, "+@all", "-bzpopmin"
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_acquire_is_not_pipelined_without_the_bzpopmin_permission(node, front, engine_kind):
+    channels = "resetchannels", "&redbolt_mailbox:*"  # Redis 6.2 allows all channels by default
+    permissions = "on", ">secret", f"~{NAME}", "~redbolt_queue:*", *channels, "+@all", "-bzpopmin"
     url = node.url.replace("://", "://plain:secret@")
     with ExitStack() as stack:
-        raw(node, "ACL", "SETUSER", "plain", *rights)
+        raw(node, "ACL", "SETUSER", "plain", *permissions)
         stack.callback(raw, node, "ACL", "DELUSER", "plain")
         releaser = stack.enter_context(redis.Redis.from_url(url))
         lock = hot_lock(front, url, engine_kind)
@@ -239,11 +243,11 @@ def test_a_user_who_may_not_wait_at_a_door_is_not_invited(node, front, engine_ki
         assert front.pop_count() == 0
 
 
-@pytest.mark.usefixtures("patient")
-def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
+@pytest.mark.usefixtures("long_pop_timeout")
+def test_acquire_is_not_pipelined_at_the_servers_client_limit(node, front, engine_kind):
     lock = hot_lock(front, node.url, engine_kind)
     other = redbolt.Lock(node.url, "other", engine=engine_kind, thread_local=False)
-    waiter = at_door(front, lock)  # it occupies the connection, so that another call asks for a new one
+    waiter = start_pipelined_acquire(front, lock)  # occupies the connection, so another call needs a new one
     with ExitStack() as stack:
         stack.callback(
             front.client.config_set, "maxclients", front.client.config_get("maxclients")["maxclients"]
@@ -258,7 +262,7 @@ def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
         lock.release()
         eventually(lambda: not front.client.exists(front.tickets))
 
-        waiter = take_turn(front, lock.acquire)
+        waiter = start_next_waiter(front, lock.acquire)
         eventually(
             lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused at once"
         )
@@ -268,11 +272,13 @@ def test_no_attempt_ahead_at_a_full_server(node, front, engine_kind):
     assert front.pop_count() == 1
 
 
-@pytest.mark.usefixtures("patient")
-@pytest.mark.parametrize(("form", "round_trips"), [("lock", 3), ("transaction", 1)])
-def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
-    """From the first command of one holder to that of the next, all requests follow one another. So those
-    that the two send in that time are its round trips.
+@pytest.mark.usefixtures("long_pop_timeout")
+@pytest.mark.parametrize(("style", "round_trips"), [("lock", 3), ("transaction", 1)])
+def test_contended_sale_takes_three_round_trips_or_one_as_a_transaction(
+    valkey, engine_kind, style, round_trips
+):
+    """From one holder's first command to the next holder's, all requests are sequential. So the number of
+    requests that both send in that time equals the number of round trips.
     """
     redbolt.close()
     raw(valkey, "SET", "stock", 100)
@@ -281,10 +287,10 @@ def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
 
     def sell(name):
         lock = redbolt.Lock(f"{url}?client_name={name}", NAME, engine=engine_kind)
-        with lock if form == "lock" else lock.transaction("stock") as tx:
+        with lock if style == "lock" else lock.transaction("stock") as tx:
             entered[name].set()
             assert may_sell[name].wait(20)
-            if form == "lock":
+            if style == "lock":
                 client.set("stock", int(client.get("stock")) - 1)
             else:
                 tx["stock"] = int(tx["stock"]) - 1
@@ -323,7 +329,7 @@ def test_the_round_trips_of_a_sale(valkey, engine_kind, form, round_trips):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [LocalCluster, LocalSentinels])
-def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
+def test_pipelined_acquires_keep_mutual_exclusion_with_sentinel_and_cluster(engine_kind, kind):
     sold, is_done = [], threading.Event()
 
     def sell(number):
@@ -335,15 +341,15 @@ def test_behind_sentinel_and_in_a_cluster(engine_kind, kind):
                 assert lock.owned()
                 sold.append(before)
 
-    def doors_passed():
+    def total_pops():
         calls = [raw(node, "INFO", "commandstats").get("cmdstat_bzpopmin", {}) for node in nodes]
-        return sum(one.get("calls", 0) for one in calls)
+        return sum(stats.get("calls", 0) for stats in calls)
 
     with kind() as servers, ThreadPoolExecutor(5) as pool:
         nodes = list(servers) if kind is LocalCluster else [servers.primary]
         workers = [pool.submit(sell, number) for number in range(5)]
         try:
-            eventually(lambda: doors_passed() > 100 or any(worker.done() for worker in workers), 60)
+            eventually(lambda: total_pops() > 100 or any(worker.done() for worker in workers), 60)
         finally:
             is_done.set()
         for worker in workers:
@@ -369,8 +375,8 @@ for _ in sys.stdin:
 
 
 @pytest.fixture
-def process_at_door(valkey, engine_kind):
-    """Another process, whose attempt waits at the server, and the front of the queue."""
+def blocked_process(valkey, engine_kind):
+    """Yield another process whose pipelined acquire is blocked on the server, and the front of the queue."""
     command = [sys.executable, "-c", WAITER, valkey.url, NAME, engine_kind]
     with QueueFront(valkey.url, NAME) as front, Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
         try:
@@ -389,8 +395,8 @@ def process_at_door(valkey, engine_kind):
             process.kill()
 
 
-def test_a_waiter_that_freezes_at_the_door_is_a_frozen_holder(process_at_door):
-    process, front = process_at_door
+def test_waiter_frozen_during_a_pipelined_acquire_becomes_the_holder(blocked_process):
+    process, front = blocked_process
     process.send_signal(signal.SIGSTOP)
     front.release("successor")
 
@@ -402,8 +408,8 @@ def test_a_waiter_that_freezes_at_the_door_is_a_frozen_holder(process_at_door):
     assert not front.client.exists(NAME)
 
 
-def test_a_waiter_that_is_killed_at_the_door_gets_nothing(process_at_door):
-    process, front = process_at_door
+def test_waiter_killed_during_a_pipelined_acquire_is_not_granted_the_lock(blocked_process):
+    process, front = blocked_process
     process.kill()
     eventually(lambda: not front.blocked() and len(front.client.pubsub_channels()) == 1)
     front.release("successor")

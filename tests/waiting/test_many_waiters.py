@@ -23,12 +23,12 @@ TYPES = [
 
 
 def run(main):
-    """Without the debug mode of asyncio, whose work would be counted."""
+    """Run a coroutine without asyncio's debug mode, whose calls would be counted."""
     return asyncio.run(asyncio.wait_for(main(), 250), debug=False)
 
 
 @contextmanager
-def counting(node):
+def count_work(node):
     """Yields a list that ends up with the Python calls of this thread and the commands of the server."""
     work = [0, -raw(node, "INFO", "stats")["total_commands_processed"]]
 
@@ -45,13 +45,13 @@ def counting(node):
 
 
 @pytest.fixture(autouse=True)
-def searches_count(monkeypatch):
+def count_waiter_comparisons(monkeypatch):
     if getattr(sys, "_is_gil_enabled", lambda: True)():
         monkeypatch.setattr(Waiter, "__eq__", lambda self, other: self is other)
 
 
-async def taken(lock_type, node, name, engine_kind):
-    """A taken lock, as two functions: one waits for it and passes it on, the other frees it."""
+async def held_lock(lock_type, node, name, engine_kind):
+    """Hold a lock, and return two functions: one waits for it and releases it, the other ends the hold."""
     options = {"engine": engine_kind, "node_timeout": 100}
     if lock_type == "CountDownLatch":
         latch = redbolt.asyncio.CountDownLatch(node.url, name, **options)
@@ -77,33 +77,35 @@ async def taken(lock_type, node, name, engine_kind):
     return use, held.release
 
 
-async def work_of(lock_type, node, engine_kind, size):
+async def measure_work(lock_type, node, engine_kind, size):
     """A third of the waiters time out and a third are cancelled, in random order. The others are served."""
-    use, free = await taken(lock_type, node, f"name:{size}", engine_kind)
-    chance = random.Random(size)
-    with counting(node) as work:
-        limits = [None if place % 3 else chance.uniform(0.02, 0.05) for place in range(size)]
-        tasks = [asyncio.create_task(use(limit)) for limit in limits]
+    use, free = await held_lock(lock_type, node, f"name:{size}", engine_kind)
+    rng = random.Random(size)
+    with count_work(node) as work:
+        timeouts = [None if position % 3 else rng.uniform(0.02, 0.05) for position in range(size)]
+        tasks = [asyncio.create_task(use(timeout)) for timeout in timeouts]
         assert not any(await asyncio.gather(*tasks[::3]))
-        for task in chance.sample(tasks[1::3], len(tasks[1::3])):
+        for task in rng.sample(tasks[1::3], len(tasks[1::3])):
             task.cancel()
-            await asyncio.wait([task])  # a loop that is blocked for seconds loses its places in a fair lock
+            await asyncio.wait([task])  # a loop that is blocked for seconds loses its fair lock entries
         await free()
         assert all(await asyncio.gather(*tasks[2::3]))
     return work
 
 
-# Each of the largest crowds takes ten seconds of CPU time.
-LARGEST = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock"]
+# Each case with 10,000 waiters takes ten seconds of CPU time.
+LARGE_SCALE_TYPES = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock"]
 
 
 @pytest.mark.parametrize(
     ("lock_type", "size"),
     [(lock_type, 1000) for lock_type in TYPES]
-    + [pytest.param(lock_type, 10_000, marks=pytest.mark.slow) for lock_type in LARGEST],
+    + [pytest.param(lock_type, 10_000, marks=pytest.mark.slow) for lock_type in LARGE_SCALE_TYPES],
 )
-def test_work_is_linear(lock_type, size, engine_kind, valkey):
-    few, many = (run(partial(work_of, lock_type, valkey, engine_kind, each)) for each in (size // 10, size))
+def test_work_grows_linearly_with_the_number_of_waiters(lock_type, size, engine_kind, valkey):
+    few, many = (
+        run(partial(measure_work, lock_type, valkey, engine_kind, each)) for each in (size // 10, size)
+    )
     assert many[0] < 15 * few[0]
     assert many[1] < 15 * few[1]
 
@@ -121,7 +123,7 @@ def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
                     full.set()
                 await full.wait()
 
-        with counting(valkey) as work:
+        with count_work(valkey) as work:
             await asyncio.gather(*[read() for _ in range(size)])
         return work[1]
 
@@ -129,10 +131,10 @@ def test_readers_that_leave_together_cost_linear_work(engine_kind, valkey):
 
 
 @pytest.mark.timing
-def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey, monkeypatch):
-    ttl_query_count, outage_deadline_ns = [], Waiter.outage_deadline_ns
+def test_outage_does_not_scan_all_waiters_for_each_fault(engine_kind, valkey, monkeypatch):
+    checks, outage_deadline_ns = [], Waiter.outage_deadline_ns
     monkeypatch.setattr(
-        Waiter, "outage_deadline_ns", lambda *args: ttl_query_count.append(1) or outage_deadline_ns(*args)
+        Waiter, "outage_deadline_ns", lambda *args: checks.append(1) or outage_deadline_ns(*args)
     )
 
     async def main():
@@ -145,15 +147,15 @@ def test_a_burst_in_an_outage_is_not_searched_for_each_fault(engine_kind, valkey
         await use()
         valkey.pause()
         try:
-            everybody = asyncio.gather(*[use() for _ in range(300)])
-            await eventually_async(lambda: len(lock._wait_queue.waiters) == 300 and ttl_query_count)
+            callers = asyncio.gather(*[use() for _ in range(300)])
+            await eventually_async(lambda: len(lock._wait_queue.waiters) == 300 and checks)
         finally:
             valkey.resume()
-        await everybody
+        await callers
 
     run(main)
     with timing_check():
-        assert len(ttl_query_count) < 30 * 300
+        assert len(checks) < 30 * 300
 
 
 @pytest.mark.parametrize("local_queue", [True, False])
@@ -167,10 +169,10 @@ def test_waiting_readers_enter_between_two_writers(engine_kind, valkey, local_qu
                 order.append(side)
 
         async with lock.write:
-            everybody = asyncio.gather(use("write"), *[use("read") for _ in range(20)])
+            callers = asyncio.gather(use("write"), *[use("read") for _ in range(20)])
             groups = 1 if local_queue else 20
             await eventually_async(lambda: raw(valkey, "HLEN", "{name}:redbolt_readers_wait") == groups)
-        await everybody
+        await callers
         return order
 
     assert run(main) == ["read"] * 20 + ["write"]
@@ -178,32 +180,32 @@ def test_waiting_readers_enter_between_two_writers(engine_kind, valkey, local_qu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_reordered", [False, True])
-def test_sleeping_waiters_keep_their_places_in_a_fair_lock(engine_kind, valkey, is_reordered):
-    queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
+def test_sleeping_waiters_keep_their_queue_entries_in_a_fair_lock(engine_kind, valkey, is_reordered):
+    queue, deadlines = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
 
     async def main():
         lock, order = redbolt.asyncio.FairLock(valkey.url, "name", engine=engine_kind), []
 
-        async def use(deployment):
+        async def use(number):
             async with lock:
-                order.append(deployment)
+                order.append(number)
 
         async with lock:
-            everybody = asyncio.gather(*map(use, range(4)))
+            callers = asyncio.gather(*map(use, range(4)))
             await eventually_async(lambda: raw(valkey, "LLEN", queue) == 4)
             if is_reordered:
                 raw(valkey, "RPOPLPUSH", queue, queue)
             unconfirmed_ms = int(time.time() * 1000) + 3100
-            await eventually_async(lambda: raw(valkey, "ZCOUNT", places, unconfirmed_ms, "+inf") == 4)
-        await everybody
+            await eventually_async(lambda: raw(valkey, "ZCOUNT", deadlines, unconfirmed_ms, "+inf") == 4)
+        await callers
         return order
 
     assert run(main) == ([3, 0, 1, 2] if is_reordered else [0, 1, 2, 3])
 
 
 @pytest.mark.slow
-def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
-    queue, places = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
+def test_lost_queue_entries_do_not_wake_all_waiters_of_a_fair_lock(engine_kind, valkey):
+    queue, deadlines = "redisson_lock_queue:{name}", "redisson_lock_timeout:{name}"
 
     async def main():
         lock = redbolt.asyncio.FairLock(valkey.url, "name", engine=engine_kind, timeout=300, node_timeout=20)
@@ -213,14 +215,14 @@ def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
                 pass
 
         async with lock:
-            everybody = asyncio.gather(*[use() for _ in range(200)])
+            callers = asyncio.gather(*[use() for _ in range(200)])
             await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200)
             for owner in raw(valkey, "LRANGE", queue, 0, 99):  # as if they had expired during a stall
                 raw(valkey, "LREM", queue, 1, owner)
-                raw(valkey, "ZREM", places, owner)
+                raw(valkey, "ZREM", deadlines, owner)
             await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200, 30)
             listeners = len(raw(valkey, "PUBSUB", "CHANNELS", "redisson_lock__channel:*"))
-        await everybody
+        await callers
         return listeners
 
     assert run(main) < 20
@@ -229,12 +231,12 @@ def test_lost_places_do_not_wake_the_crowd_of_a_fair_lock(engine_kind, valkey):
 @pytest.mark.slow
 def test_waiters_that_are_cancelled_together_cost_linear_work(engine_kind, valkey):
     async def calls(size):
-        use, free = await taken("FairLock", valkey, f"name:{size}", engine_kind)
+        use, free = await held_lock("FairLock", valkey, f"name:{size}", engine_kind)
         tasks = [asyncio.create_task(use()) for _ in range(size)]
         await eventually_async(
             lambda: raw(valkey, "LLEN", f"redisson_lock_queue:{{name:{size}}}") == size, 30
         )
-        with counting(valkey) as work:
+        with count_work(valkey) as work:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
