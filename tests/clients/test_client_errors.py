@@ -24,7 +24,7 @@ from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavail
 from redbolt._clients.valkey_errors import DEFAULT_ERRORS, errors_for_any_client
 from redbolt._transaction.commit import Commit
 from redbolt.local import LocalNode, LocalNodes
-from tests.compat.redis_py_async.helpers import in_loop
+from tests.compat.redis_py_async.helpers import async_test
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 
@@ -58,7 +58,7 @@ def test_lock_on_a_valkey_client_raises_valkey_exceptions(engine_kind: str, valk
         assert error.lock_name == "name"
 
 
-@in_loop
+@async_test
 async def test_lock_on_a_valkey_client_raises_valkey_exceptions_in_tasks(
     engine_kind: str, valkey: LocalNode
 ) -> None:
@@ -84,7 +84,7 @@ async def test_lock_on_a_valkey_client_raises_valkey_exceptions_in_tasks(
 
 
 @pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-@in_loop
+@async_test
 async def test_transactions_and_other_primitives_raise_valkey_exceptions(
     engine_kind: str, valkey: LocalNode, module: Any
 ) -> None:

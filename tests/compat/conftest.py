@@ -4,11 +4,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.compat.sides import WAYS, Side
+from tests.compat.harness import MODES, Harness
 
 
-@pytest.fixture(params=WAYS)
-def way(request):
+@pytest.fixture(params=MODES)
+def mode(request):
     return request.param
 
 
@@ -18,8 +18,8 @@ def library():
 
 
 @pytest.fixture
-def side(api, way, library, engine_kind, monkeypatch):
-    """Threads and tasks, each way of switching and each engine in turn."""
+def harness(api, mode, library, engine_kind, monkeypatch):
+    """A harness for each combination of API (threads or tasks), mode and engine."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    with closing(Side(api, way, library)) as made:
-        yield made
+    with closing(Harness(api, mode, library)) as harness:
+        yield harness

@@ -7,29 +7,32 @@ from tests.support.proxy import FaultProxy
 _SUBSCRIPTION = b"*5\r\n$6\r\nCLIENT\r\n$19\r\nMAINT_NOTIFICATIONS"
 
 
-class ForgetfulProxy(FaultProxy):
+class BlackholeProxy(FaultProxy):
     def __init__(self, upstream):
-        self._forgotten = []
+        self._blackholed = []
         super().__init__(upstream)
 
-    def forget(self):
-        """The open connections pass nothing any more. New ones work. `heal` resets those that were used."""
-        self._call(lambda: self._forgotten.extend(self._links))
+    def blackhole(self):
+        """Drop all traffic on the open connections. New connections work.
 
-    def heal_all(self):
-        """Also reset the idle ones, on which a client without a timeout would hang."""
-        for link in self._forgotten:
+        Restoring the network resets the connections that have lost data.
+        """
+        self._call(lambda: self._blackholed.extend(self._links))
+
+    def restore_all(self):
+        """Restore the network, and also reset idle connections: a client without a timeout would hang."""
+        for link in self._blackholed:
             link.lossy = True
         self.clear_faults()
 
     def _add(self, link, flow, item, pause=0.0):
-        if link in self._forgotten:
+        if link in self._blackholed:
             link.lossy = True
         else:
             super()._add(link, flow, item, pause)
 
 
-class AnnouncingProxy(FaultProxy):
+class MaintenanceProxy(FaultProxy):
     """Accepts redis-py's request for maintenance notifications, as Redis Cloud does."""
 
     def __init__(self, upstream):
@@ -37,7 +40,7 @@ class AnnouncingProxy(FaultProxy):
         super().__init__(upstream)
 
     def begin_maintenance(self):
-        """Tell the subscribers, and hold all commands back until `heal`."""
+        """Notify the subscribers, and delay all commands until the network is restored."""
         self.hold("up")
 
         def announce():
@@ -55,13 +58,13 @@ class AnnouncingProxy(FaultProxy):
         super()._take_reply(link, command, b"+OK\r\n" if b"MAINT_NOTIFICATIONS" in reply else reply)
 
 
-class FullProxy(FaultProxy):
+class ConnectionLimitProxy(FaultProxy):
     def __init__(self, upstream):
         self._refusal = None
         self._waiting = []
         super().__init__(upstream)
 
-    def fill(self, refusal):
+    def reject_new_connections(self, refusal):
         """Serve no further connection. A new one gets the bytes of ``refusal``, or is left "waiting"."""
         self._refusal = refusal
 

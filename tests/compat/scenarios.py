@@ -1,4 +1,4 @@
-"""Sequences of calls whose results must be those of the library's own lock. Each gets a `Look`."""
+"""Sequences of calls whose results must be those of the library's own lock. Each gets a `Recorder`."""
 
 from __future__ import annotations
 
@@ -14,41 +14,41 @@ import valkey
 from tests.support.clients import raw
 
 
-class Look:
+class Recorder:
     """One lock implementation on one server, and its recorded results."""
 
     def __init__(self, make: Callable[..., Any], client: Any) -> None:
         self.make, self.client = make, client
-        self.seen: list[object] = []
+        self.results: list[object] = []
 
     def lock(self, name: Any = "name", *arguments: Any, **options: Any) -> Any:
         return self.make(self.client, name, *arguments, **options)
 
-    def see(self, call: Callable[..., object], *arguments: Any, **options: Any) -> Any:
+    def record(self, call: Callable[..., object], *arguments: Any, **options: Any) -> Any:
         """Record what a call returns or raises."""
         try:
             result = call(*arguments, **options)
-        except Exception as problem:
-            text = str(problem).partition(" script: ")[0]  # without the name of the failed script
-            if isinstance(problem, (redis.exceptions.DataError, valkey.exceptions.DataError)):
+        except Exception as error:
+            text = str(error).partition(" script: ")[0]  # without the name of the failed script
+            if isinstance(error, (redis.exceptions.DataError, valkey.exceptions.DataError)):
                 text = ""  # the text depends on whether hiredis packs the command
-            self.seen.append(
-                (type(problem), text, getattr(problem, "lock_name", None), hasattr(problem, "awaited"))
+            self.results.append(
+                (type(error), text, getattr(error, "lock_name", None), hasattr(error, "awaited"))
             )
             return None
-        self.seen.append(result if isinstance(result, bool | str | bytes | int | float | None) else "")
+        self.results.append(result if isinstance(result, bool | str | bytes | int | float | None) else "")
         return result
 
-    def key(self, name: Any = "name") -> None:
+    def record_ttl(self, name: Any = "name") -> None:
         """Record the TTL of the key in seconds."""
         pttl = raw(self.node_url, "PTTL", name)
-        self.seen.append(pttl if pttl < 0 else round(pttl / 1000))
+        self.results.append(pttl if pttl < 0 else round(pttl / 1000))
 
-    def token(self, lock: Any) -> None:
+    def record_token(self, lock: Any) -> None:
         """Record the type and length of the token, and whether the server has it."""
         token = lock.local.token
         value = raw(self.node_url, "GET", "name")
-        self.seen.append((type(token), len(token) if token else None, value == token))
+        self.results.append((type(token), len(token) if token else None, value == token))
 
     @property
     def node_url(self) -> str:
@@ -56,174 +56,180 @@ class Look:
         return f"redis://{settings['host']}:{settings['port']}"
 
 
-def attributes(look: Look) -> None:
+def attributes(recorder: Recorder) -> None:
     names = ("name", "timeout", "sleep", "blocking", "blocking_timeout", "thread_local")
-    for lock in (look.lock(), look.lock(b"x", 1, 2, False, 3, 0, None), look.lock("x", thread_local=False)):
+    for lock in (
+        recorder.lock(),
+        recorder.lock(b"x", 1, 2, False, 3, 0, None),
+        recorder.lock("x", thread_local=False),
+    ):
         for name in (*names, "raise_on_release_error"):
-            look.see(getattr, lock, name)
-        look.seen.append((type(lock.local), lock.local.token, lock.redis is look.client))
+            recorder.record(getattr, lock, name)
+        recorder.results.append((type(lock.local), lock.local.token, lock.redis is recorder.client))
     for name in ("acquire", "release", "extend", "reacquire", "owned", "locked", "do_acquire", "do_release"):
         method = getattr(lock.inner, name)
-        look.seen.append((list(inspect.signature(method).parameters), inspect.iscoroutinefunction(method)))
-    look.seen.append((hasattr(lock.inner, "__enter__"), hasattr(lock.inner, "__aenter__")))
+        recorder.results.append(
+            (list(inspect.signature(method).parameters), inspect.iscoroutinefunction(method))
+        )
+    recorder.results.append((hasattr(lock.inner, "__enter__"), hasattr(lock.inner, "__aenter__")))
 
 
-def one_hold(look: Look) -> None:
-    lock = look.lock()
-    look.see(lock.locked)
-    look.see(lock.owned)
-    look.see(lock.release)
-    look.see(lock.acquire)
-    look.token(lock)
-    look.key()
-    look.see(lock.locked)
-    look.see(lock.owned)
-    look.see(lock.acquire, blocking=False)  # not reentrant, and the lock stays held
-    look.token(lock)
-    other = look.lock()
-    look.see(other.acquire, blocking=False)
-    look.see(other.locked)
-    look.see(other.owned)
-    look.see(other.release)
-    look.see(lock.release)
-    look.see(lock.release)
-    look.see(lock.locked)
-    look.key()
+def one_hold(recorder: Recorder) -> None:
+    lock = recorder.lock()
+    recorder.record(lock.locked)
+    recorder.record(lock.owned)
+    recorder.record(lock.release)
+    recorder.record(lock.acquire)
+    recorder.record_token(lock)
+    recorder.record_ttl()
+    recorder.record(lock.locked)
+    recorder.record(lock.owned)
+    recorder.record(lock.acquire, blocking=False)  # not reentrant, and the lock stays held
+    recorder.record_token(lock)
+    other = recorder.lock()
+    recorder.record(other.acquire, blocking=False)
+    recorder.record(other.locked)
+    recorder.record(other.owned)
+    recorder.record(other.release)
+    recorder.record(lock.release)
+    recorder.record(lock.release)
+    recorder.record(lock.locked)
+    recorder.record_ttl()
 
 
-def timeouts(look: Look) -> None:
+def timeouts(recorder: Recorder) -> None:
     for timeout in (None, 0, 7, 7.8, 0.0009, -1, "7", float("nan"), float("inf"), 10**16):
-        lock = look.lock(timeout=timeout)
-        look.see(lock.acquire, blocking=False)
-        look.seen.append(lock.local.token is None)
-        look.key()
-        raw(look.node_url, "DEL", "name")
+        lock = recorder.lock(timeout=timeout)
+        recorder.record(lock.acquire, blocking=False)
+        recorder.results.append(lock.local.token is None)
+        recorder.record_ttl()
+        raw(recorder.node_url, "DEL", "name")
 
 
-def changed_attributes(look: Look) -> None:
-    lock = look.lock()
+def changed_attributes(recorder: Recorder) -> None:
+    lock = recorder.lock()
     lock.name, lock.timeout, lock.blocking = "other", 9, False
-    look.see(lock.acquire)
-    look.key("other")
-    look.see(lock.acquire)
-    look.see(lock.release)
+    recorder.record(lock.acquire)
+    recorder.record_ttl("other")
+    recorder.record(lock.acquire)
+    recorder.record(lock.release)
     lock.name, lock.timeout = "name", None
-    look.see(lock.acquire)
-    look.key()
+    recorder.record(lock.acquire)
+    recorder.record_ttl()
 
 
-def tokens(look: Look) -> None:
-    lock = look.lock(timeout=9)
+def tokens(recorder: Recorder) -> None:
+    lock = recorder.lock(timeout=9)
     for token in ("text", b"bytes", "ü", "", b"", 17, 1.5, memoryview(b"view"), b"\0\r\n"):
-        look.see(lock.acquire, blocking=False, token=token)
-        look.seen.append(lock.local.token)
-        look.see(lock.owned)
-        look.see(lock.extend, 9)
-        look.key()
-        look.see(lock.release)
+        recorder.record(lock.acquire, blocking=False, token=token)
+        recorder.results.append(lock.local.token)
+        recorder.record(lock.owned)
+        recorder.record(lock.extend, 9)
+        recorder.record_ttl()
+        recorder.record(lock.release)
     for bad in (True, [1], object):
-        look.see(lock.acquire, blocking=False, token=bad)
-    look.see(lock.acquire, blocking=False, token="first")
-    look.see(lock.acquire, blocking=False, token="second")
-    look.seen.append(lock.local.token)
+        recorder.record(lock.acquire, blocking=False, token=bad)
+    recorder.record(lock.acquire, blocking=False, token="first")
+    recorder.record(lock.acquire, blocking=False, token="second")
+    recorder.results.append(lock.local.token)
     lock.local.token = "first"
-    look.see(lock.owned)
-    look.see(lock.reacquire)
-    look.see(lock.release)
-    look.see(lock.acquire, blocking=False, token=b"")
-    raw(look.node_url, "DEL", "name")
-    look.see(lock.owned)
+    recorder.record(lock.owned)
+    recorder.record(lock.reacquire)
+    recorder.record(lock.release)
+    recorder.record(lock.acquire, blocking=False, token=b"")
+    raw(recorder.node_url, "DEL", "name")
+    recorder.record(lock.owned)
 
 
-def names(look: Look) -> None:
+def names(recorder: Recorder) -> None:
     for name in ("ü", b"\xff", "", 17, 1.5, None, True, object):
-        lock = look.lock(name)
-        look.see(lock.acquire, blocking=False)
-        look.see(lock.locked)
-        look.see(lock.release)
-        look.see(lock.release)
+        lock = recorder.lock(name)
+        recorder.record(lock.acquire, blocking=False)
+        recorder.record(lock.locked)
+        recorder.record(lock.release)
+        recorder.record(lock.release)
 
 
-def extends(look: Look) -> None:
-    lock = look.lock(timeout=20)
-    look.see(lock.extend, 5)
+def extends(recorder: Recorder) -> None:
+    lock = recorder.lock(timeout=20)
+    recorder.record(lock.extend, 5)
     lock.acquire()
     for arguments in ((5,), (5, False), (5, True), (0.5, True), (2.5,), (0,), (-1,)):
-        look.see(lock.extend, *arguments)
-        look.key()
-    look.see(lock.extend, 5, replace_ttl=True)
-    look.see(lock.extend, 10**16)
-    look.see(lock.extend, "5")
-    look.see(lock.extend, float("nan"))
-    look.key()
-    look.see(lock.extend, -50)
-    look.key()
-    look.see(lock.extend, 5)
-    look.seen.append(lock.local.token is None)
-    look.see(lock.release)
-    endless = look.lock()
-    endless.acquire()
-    look.see(endless.extend, 5)
-    endless.timeout = 5
-    look.see(endless.extend, 5)
-    look.see(endless.extend, 5, True)
-    raw(look.node_url, "SET", "name", "foreign", "PX", "50000")
-    look.see(endless.extend, 5)
-    look.key()
+        recorder.record(lock.extend, *arguments)
+        recorder.record_ttl()
+    recorder.record(lock.extend, 5, replace_ttl=True)
+    recorder.record(lock.extend, 10**16)
+    recorder.record(lock.extend, "5")
+    recorder.record(lock.extend, float("nan"))
+    recorder.record_ttl()
+    recorder.record(lock.extend, -50)
+    recorder.record_ttl()
+    recorder.record(lock.extend, 5)
+    recorder.results.append(lock.local.token is None)
+    recorder.record(lock.release)
+    no_ttl_lock = recorder.lock()
+    no_ttl_lock.acquire()
+    recorder.record(no_ttl_lock.extend, 5)
+    no_ttl_lock.timeout = 5
+    recorder.record(no_ttl_lock.extend, 5)
+    recorder.record(no_ttl_lock.extend, 5, True)
+    raw(recorder.node_url, "SET", "name", "foreign", "PX", "50000")
+    recorder.record(no_ttl_lock.extend, 5)
+    recorder.record_ttl()
 
 
-def reacquires(look: Look) -> None:
-    lock = look.lock(timeout=20)
-    look.see(lock.reacquire)
+def reacquires(recorder: Recorder) -> None:
+    lock = recorder.lock(timeout=20)
+    recorder.record(lock.reacquire)
     lock.acquire()
-    raw(look.node_url, "PEXPIRE", "name", 5000)
-    look.see(lock.reacquire)
-    look.key()
-    raw(look.node_url, "PERSIST", "name")
-    look.see(lock.reacquire)
-    look.key()
+    raw(recorder.node_url, "PEXPIRE", "name", 5000)
+    recorder.record(lock.reacquire)
+    recorder.record_ttl()
+    raw(recorder.node_url, "PERSIST", "name")
+    recorder.record(lock.reacquire)
+    recorder.record_ttl()
     lock.timeout = None
-    look.see(lock.reacquire)
+    recorder.record(lock.reacquire)
     lock.timeout = 0
-    look.see(lock.reacquire)
-    look.key()
+    recorder.record(lock.reacquire)
+    recorder.record_ttl()
     lock.timeout = 20
-    look.see(lock.reacquire)
-    raw(look.node_url, "SET", "name", "foreign", "PX", "50000")
-    look.see(lock.reacquire)
-    look.key()
+    recorder.record(lock.reacquire)
+    raw(recorder.node_url, "SET", "name", "foreign", "PX", "50000")
+    recorder.record(lock.reacquire)
+    recorder.record_ttl()
 
 
-def lost_holds(look: Look) -> None:
-    for thief in (("DEL", "name"), ("SET", "name", "foreign")):
-        lock = look.lock(timeout=20)
-        look.see(lock.acquire)
-        raw(look.node_url, *thief)
-        look.see(lock.owned)
-        look.see(lock.locked)
-        look.see(lock.release)
-        look.seen.append(lock.local.token)
-        look.key()
+def lost_holds(recorder: Recorder) -> None:
+    for command in (("DEL", "name"), ("SET", "name", "foreign")):
+        lock = recorder.lock(timeout=20)
+        recorder.record(lock.acquire)
+        raw(recorder.node_url, *command)
+        recorder.record(lock.owned)
+        recorder.record(lock.locked)
+        recorder.record(lock.release)
+        recorder.results.append(lock.local.token)
+        recorder.record_ttl()
 
 
-def other_types(look: Look) -> None:
-    lock, fresh = look.lock(timeout=20), look.lock(timeout=20)
+def other_types(recorder: Recorder) -> None:
+    lock, fresh = recorder.lock(timeout=20), recorder.lock(timeout=20)
     lock.acquire()
-    raw(look.node_url, "DEL", "name")
-    raw(look.node_url, "LPUSH", "name", "element")
-    look.see(fresh.acquire, blocking=False)
-    look.see(fresh.owned)
+    raw(recorder.node_url, "DEL", "name")
+    raw(recorder.node_url, "LPUSH", "name", "element")
+    recorder.record(fresh.acquire, blocking=False)
+    recorder.record(fresh.owned)
     for call in (lock.locked, lock.owned, functools.partial(lock.extend, 5), lock.reacquire, lock.release):
-        look.see(call)
-    look.seen.append(lock.local.token is None)
-    look.seen.append(raw(look.node_url, "TYPE", "name"))
+        recorder.record(call)
+    recorder.results.append(lock.local.token is None)
+    recorder.results.append(raw(recorder.node_url, "TYPE", "name"))
 
 
-def blocks(look: Look) -> None:
+def blocks(recorder: Recorder) -> None:
     def body(lock: Any, act: Callable[[], object]) -> None:
         with lock as given:
-            look.seen.append(given is lock)
-            look.key()
+            recorder.results.append(given is lock)
+            recorder.record_ttl()
             act()
 
     def fail() -> None:
@@ -231,44 +237,44 @@ def blocks(look: Look) -> None:
 
     for raising in (True, False):
         options = {"blocking_timeout": 0, "raise_on_release_error": raising}
-        look.see(body, look.lock(**options), lambda: None)
-        look.see(body, look.lock(**options), fail)
-        released = look.lock(**options)
-        look.see(body, released, released.release)
-        look.see(body, look.lock(**options), lambda: raw(look.node_url, "DEL", "name"))
+        recorder.record(body, recorder.lock(**options), lambda: None)
+        recorder.record(body, recorder.lock(**options), fail)
+        released = recorder.lock(**options)
+        recorder.record(body, released, released.release)
+        recorder.record(body, recorder.lock(**options), lambda: raw(recorder.node_url, "DEL", "name"))
 
         def lose_and_fail() -> None:
-            raw(look.node_url, "DEL", "name")
+            raw(recorder.node_url, "DEL", "name")
             fail()
 
         try:
-            body(look.lock(**options), lose_and_fail)
-        except Exception as problem:
-            look.seen.append((type(problem), type(problem.__context__)))
-        raw(look.node_url, "SET", "name", "foreign")
-        look.see(body, look.lock(**options), lambda: None)
-        raw(look.node_url, "DEL", "name")
+            body(recorder.lock(**options), lose_and_fail)
+        except Exception as error:
+            recorder.results.append((type(error), type(error.__context__)))
+        raw(recorder.node_url, "SET", "name", "foreign")
+        recorder.record(body, recorder.lock(**options), lambda: None)
+        raw(recorder.node_url, "DEL", "name")
 
 
-def threads(look: Look) -> None:
-    def elsewhere(*calls: Callable[[], object]) -> None:
-        thread = threading.Thread(target=lambda: [look.see(call) for call in calls])
+def threads(recorder: Recorder) -> None:
+    def in_other_thread(*calls: Callable[[], object]) -> None:
+        thread = threading.Thread(target=lambda: [recorder.record(call) for call in calls])
         thread.start()
         thread.join()
 
-    lock = look.lock(timeout=20)
+    lock = recorder.lock(timeout=20)
     take = functools.partial(lock.acquire, blocking=False)
-    elsewhere(lock.release, lock.owned, lock.reacquire, lambda: lock.extend(1), lock.locked)
-    elsewhere(take, lock.owned, lock.owned)
-    look.see(lock.owned)
-    look.see(lock.release)
-    raw(look.node_url, "DEL", "name")
-    lock = look.lock(timeout=20, thread_local=False)
+    in_other_thread(lock.release, lock.owned, lock.reacquire, lambda: lock.extend(1), lock.locked)
+    in_other_thread(take, lock.owned, lock.owned)
+    recorder.record(lock.owned)
+    recorder.record(lock.release)
+    raw(recorder.node_url, "DEL", "name")
+    lock = recorder.lock(timeout=20, thread_local=False)
     take = functools.partial(lock.acquire, blocking=False)
-    elsewhere(take, lock.owned)
-    look.see(lock.owned)
-    look.see(lock.release)
-    elsewhere(lock.release)
+    in_other_thread(take, lock.owned)
+    recorder.record(lock.owned)
+    recorder.record(lock.release)
+    in_other_thread(lock.release)
 
 
 SCENARIOS = (

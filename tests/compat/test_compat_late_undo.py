@@ -1,4 +1,4 @@
-"""A connection of a lock that replaces redis-py's falls silent during an attempt, and stays open.
+"""A compat lock's connection stops delivering replies during an attempt, but stays open.
 
 The attempt is undone on a new connection, and once more when the silent one ends. That second undo must not
 delete the key of a later attempt.
@@ -16,12 +16,12 @@ from tests.support.clients import SLACK, eventually, raw
 
 SOCKET_TIMEOUT = 1.0 * SLACK
 RETRIES = 400  # more than it takes the engine to replace the connection
-PAUSE = 0.05
+BACKOFF = 0.05
 
 
-class InThread:
+class SyncCaller:
     def __init__(self, url, engine):
-        retry = redis.retry.Retry(ConstantBackoff(PAUSE), RETRIES)
+        retry = redis.retry.Retry(ConstantBackoff(BACKOFF), RETRIES)
         self.client = redis.Redis.from_url(url, retry=retry, socket_timeout=SOCKET_TIMEOUT)
         self.lock = Lock(self.client, "name", engine=engine)
 
@@ -32,9 +32,9 @@ class InThread:
         self.client.close()
 
 
-class InTask:
+class AsyncCaller:
     def __init__(self, url, engine):
-        retry = redis.asyncio.retry.Retry(ConstantBackoff(PAUSE), RETRIES)
+        retry = redis.asyncio.retry.Retry(ConstantBackoff(BACKOFF), RETRIES)
         self.client = redis.asyncio.Redis.from_url(url, retry=retry, socket_timeout=SOCKET_TIMEOUT)
         self.lock = AsyncLock(self.client, "name", engine=engine)
         self.runner = asyncio.Runner()
@@ -47,24 +47,24 @@ class InTask:
         self.runner.close()
 
 
-@pytest.fixture(params=[InThread, InTask])
-def user(request, proxy, engine_kind):
-    """A user of the lock, whose connection will fall silent after the next `SET`."""
-    user = request.param(proxy.url, engine_kind)
-    assert user.call("acquire")
-    user.call("release")
+@pytest.fixture(params=[SyncCaller, AsyncCaller])
+def caller(request, proxy, engine_kind):
+    """A caller whose connection stops delivering replies after the next `SET`."""
+    caller = request.param(proxy.url, engine_kind)
+    assert caller.call("acquire")
+    caller.call("release")
     proxy.drop_reply("SET", "silence")
-    yield user
-    user.close()
+    yield caller
+    caller.close()
 
 
-def end_the_silent_connection(proxy, user, token):
+def end_the_silent_connection(proxy, caller, token):
     """Return when the last undo of the token has been executed."""
-    engine = user.lock._lock_engine
+    engine = caller.lock._lock_engine
     proxy.clear_faults()
 
     def is_undone():
-        user.call("locked")  # only a running event loop reads its connection, and sees that it has ended
+        caller.call("locked")  # only a running event loop reads its connection, and sees that it has ended
         return not engine.pending(token)
 
     eventually(is_undone)
@@ -72,30 +72,30 @@ def end_the_silent_connection(proxy, user, token):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_retry_takes_the_lock_with_a_new_token(valkey, proxy, user, blocking, monkeypatch):
+def test_a_retry_takes_the_lock_with_a_new_token(valkey, proxy, caller, blocking, monkeypatch):
     tokens = []
-    do_acquire = user.lock.do_acquire
+    do_acquire = caller.lock.do_acquire
 
     def record(token):
         tokens.append(token)
         return do_acquire(token)
 
-    monkeypatch.setattr(user.lock, "do_acquire", record)
-    assert user.call("acquire", blocking=blocking)
+    monkeypatch.setattr(caller.lock, "do_acquire", record)
+    assert caller.call("acquire", blocking=blocking)
 
-    end_the_silent_connection(proxy, user, tokens[0])
-    assert raw(valkey, "GET", "name") == user.lock.local.token == tokens[-1]
-    user.call("release")
+    end_the_silent_connection(proxy, caller, tokens[0])
+    assert raw(valkey, "GET", "name") == caller.lock.local.token == tokens[-1]
+    caller.call("release")
 
 
 @pytest.mark.slow
-def test_a_given_token_is_not_set_again_until_its_last_undo_is_done(valkey, proxy, user):
+def test_custom_token_is_not_set_again_until_its_last_undo_is_done(valkey, proxy, caller):
     with pytest.raises(redis.TimeoutError, match="is free"):
-        user.call("acquire", blocking=False, token="own")
+        caller.call("acquire", blocking=False, token="own")
     with pytest.raises(redis.TimeoutError, match="is free"):
-        user.call("do_acquire", b"own")
+        caller.call("do_acquire", b"own")
     assert not raw(valkey, "EXISTS", "name")
 
-    end_the_silent_connection(proxy, user, b"own")
-    assert user.call("acquire", blocking=False, token="own")
+    end_the_silent_connection(proxy, caller, b"own")
+    assert caller.call("acquire", blocking=False, token="own")
     assert raw(valkey, "GET", "name") == b"own"

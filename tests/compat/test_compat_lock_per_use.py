@@ -1,4 +1,4 @@
-"""A new compat lock for each use: it takes few calls, and its caches change no behaviour."""
+"""Creating a compat lock for each use costs few Python calls, and the caches change no behaviour."""
 
 import asyncio
 import gc
@@ -12,17 +12,17 @@ import redis.asyncio
 
 from redbolt._engine import close_engines
 from redbolt.compat.redis_py import AsyncLock, Lock, _route
-from tests.compat.test_compat_own_lock import close, closing
+from tests.compat.test_compat_fallback import close, closing
 from tests.support.python_calls import python_calls
 
 
 @pytest.fixture
 def client(valkey):
-    with closing(redis.Redis.from_url(valkey.url)) as made:
-        yield made
+    with closing(redis.Redis.from_url(valkey.url)) as client:
+        yield client
 
 
-def test_a_block_takes_few_calls(client, monkeypatch):
+def test_with_block_stays_within_its_python_call_budget(client, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", "native")
     runs = []
     for number in range(5):
@@ -32,7 +32,7 @@ def test_a_block_takes_few_calls(client, monkeypatch):
     assert 0 < len(min(runs, key=len)) <= 39
 
 
-def test_an_async_block_takes_few_calls(valkey):
+def test_async_with_block_stays_within_its_python_call_budget(valkey):
     runs = []
 
     async def main():
@@ -65,7 +65,7 @@ def test_a_method_patched_on_the_class_is_called(client, engine_kind, method):
 
 
 @pytest.mark.parametrize("owner", ["client", "pool"])
-def test_a_replaced_encoder_makes_the_key(client, engine_kind, owner):
+def test_custom_encoder_encodes_the_lock_name(client, engine_kind, owner):
     encoder = client.get_encoder()
     encoder.encoding = "latin-1"
     (client if owner == "client" else client.connection_pool).get_encoder = lambda: encoder
@@ -73,7 +73,7 @@ def test_a_replaced_encoder_makes_the_key(client, engine_kind, owner):
         assert client.exists(b"\xe9")
 
 
-def test_changed_settings_count_for_the_next_lock(client, engine_kind):
+def test_changed_client_settings_apply_to_the_next_lock(client, engine_kind):
     settings = client.connection_pool.connection_kwargs
     with Lock(client, "é", engine=engine_kind):
         settings["encoding"] = "latin-1"
@@ -85,7 +85,7 @@ def test_changed_settings_count_for_the_next_lock(client, engine_kind):
     assert Lock(client, "name", engine=engine_kind)._reply_timeout_ns == 7_000_000_000
 
 
-def test_a_changed_environment_counts_for_the_next_lock(client, monkeypatch):
+def test_changed_environment_applies_to_the_next_lock(client, monkeypatch):
     for engine_kind in ("native", "pure"):
         monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
         assert Lock(client, "name").engine_choice.name == engine_kind

@@ -1,4 +1,4 @@
-"""The server hangs up on the release of a lock that replaces redis-py's."""
+"""The server closes the connection during the release of a compat lock."""
 
 import asyncio
 from contextlib import nullcontext
@@ -16,7 +16,7 @@ from tests.support.proxy import FaultProxy
 def release_in_a_thread(url, retries, before_release):
     with redis.Redis.from_url(url, retry=redis.retry.Retry(NoBackoff(), retries)) as client:
         lock = Lock(client, "name", timeout=30)
-        with lock:  # the engine learns which command releases
+        with lock:  # the engine detects which release command the server supports
             pass
         with lock:
             before_release()
@@ -40,7 +40,7 @@ def release_in_a_task(url, retries, before_release):
     ("retries", "error"),
     [(0, None), (0, redis.exceptions.ConnectionError), (1, redis.exceptions.LockNotOwnedError)],
 )
-def test_a_hang_up_on_a_release_does_not_hide_another_holder(
+def test_disconnect_during_release_does_not_hide_another_holder(
     engine_kind, valkey, background, monkeypatch, release, retries, error
 ):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)

@@ -1,6 +1,4 @@
-"""`redbolt.compat.install` leaves the library's classes, and hides what differs in a connection of
-redbolt.
-"""
+"""`redbolt.compat.install` keeps the library's classes, and hides that redbolt has its own connections."""
 
 import logging
 from contextlib import suppress
@@ -19,7 +17,7 @@ from redbolt.compat.redis_py._library import REDIS
 from redbolt.compat.redis_py._reports import log_fallback
 from tests.support.clients import raw
 
-NEEDED_BY_REDIS_PY = (
+REDIS_PY_PERMISSIONS = (
     "+set",
     "+get",
     "+del",
@@ -33,11 +31,11 @@ NEEDED_BY_REDIS_PY = (
 
 
 @pytest.fixture
-def way():
+def mode():
     return "install"
 
 
-def sender(lock):
+def engine_name(lock):
     return redbolt.engine(lock.inner).name
 
 
@@ -51,7 +49,7 @@ def state_of_libraries():
     return [dict(vars(owner)) for owner in owners]
 
 
-def test_a_second_call_changes_nothing_and_undo_restores_all():
+def test_install_is_idempotent_and_undo_restores_the_libraries():
     before = state_of_libraries()
     undo = redbolt.compat.install()
     try:
@@ -65,26 +63,26 @@ def test_a_second_call_changes_nothing_and_undo_restores_all():
     assert state_of_libraries() == before
 
 
-def test_the_class_and_its_objects_look_the_same(side, valkey):
-    client = side.connect(valkey)
-    with side.theirs(client, "name", 50) as before:
+def test_install_keeps_the_lock_class_and_its_instance_attributes(harness, valkey):
+    client = harness.connect(valkey)
+    with harness.library_lock(client, "name", 50) as before:
         pass
-    with side.ours(client, "name", 50) as after:
+    with harness.redbolt_lock(client, "name", 50) as after:
         pass
     assert type(after.inner) is type(before.inner) is type(client.lock("name"))
     assert vars(after.inner).keys() == vars(before.inner).keys()
 
 
-def test_the_client_sends_nothing_for_a_usual_hold(side, valkey):
-    client = side.connect(valkey, client_name="mine")
-    with side.ours(client, "name", 50) as lock:
+def test_ordinary_lock_calls_use_no_connection_of_the_client(harness, valkey):
+    client = harness.connect(valkey, client_name="mine")
+    with harness.redbolt_lock(client, "name", 50) as lock:
         assert (lock.extend(1), lock.reacquire(), lock.owned(), lock.locked()) == (True,) * 4
     assert not client.connection_pool._available_connections
 
 
-def test_a_method_that_somebody_has_wrapped_since_uses_no_engine_after_undo(valkey):
+def test_method_wrapped_after_install_uses_no_engine_after_undo(valkey):
     undo = redbolt.compat.install()
-    own = redis.lock.Lock.do_acquire._redbolt_original
+    original = redis.lock.Lock.do_acquire._redbolt_original
     try:
         with mock.patch.object(
             redis.lock.Lock, "do_acquire", autospec=True, side_effect=redis.lock.Lock.do_acquire
@@ -94,56 +92,56 @@ def test_a_method_that_somebody_has_wrapped_since_uses_no_engine_after_undo(valk
                 assert client.lock("name", 50).acquire()
                 assert client.connection_pool._available_connections
     finally:
-        redis.lock.Lock.do_acquire = own
+        redis.lock.Lock.do_acquire = original
 
 
-def test_a_patched_acquire_is_called(side, valkey):
-    lock = side.ours(side.connect(valkey), "name", 50)
+def test_a_patched_acquire_is_called(harness, valkey):
+    lock = harness.redbolt_lock(harness.connect(valkey), "name", 50)
     with (
-        mock.patch(f"{side.package}.lock.Lock.acquire", return_value=False),
+        mock.patch(f"{harness.package}.lock.Lock.acquire", return_value=False),
         pytest.raises(redis.exceptions.LockError),
     ):
         with lock:
             pass
 
 
-def test_a_script_of_the_program_is_run(side, valkey, monkeypatch):
-    client = side.connect(valkey)
-    lock = side.ours(client, "name", 50)
+def test_replaced_release_script_is_run_by_the_client(harness, valkey, monkeypatch):
+    client = harness.connect(valkey)
+    lock = harness.redbolt_lock(client, "name", 50)
     script = client.register_script("return redis.call('set', 'ran', 1) and 1")
-    monkeypatch.setattr(side.lock_module.Lock, "lua_release", script)
+    monkeypatch.setattr(harness.lock_module.Lock, "lua_release", script)
     with lock:
         pass
-    assert (raw(valkey, "EXISTS", "ran", "name"), sender(lock)) == (2, "redis")
+    assert (raw(valkey, "EXISTS", "ran", "name"), engine_name(lock)) == (2, "redis")
 
 
 @pytest.mark.every_case
-def test_the_rights_of_redis_py_are_enough(side, valkey, request):
-    raw(valkey, "ACL", "SETUSER", "app", "reset", "on", ">pw", "~lock:*", *NEEDED_BY_REDIS_PY)
+def test_install_needs_no_more_permissions_than_redis_py(harness, valkey, request):
+    raw(valkey, "ACL", "SETUSER", "app", "reset", "on", ">pw", "~lock:*", *REDIS_PY_PERMISSIONS)
     request.addfinalizer(lambda: raw(valkey, "ACL", "DELUSER", "app"))
     for method in ("release", "owned", "reacquire"):
-        lock = side.ours(side.connect(valkey, username="app", password="pw"), "lock:a", 50)
+        lock = harness.redbolt_lock(harness.connect(valkey, username="app", password="pw"), "lock:a", 50)
         assert lock.acquire(blocking=False)
         if method != "release":
             assert getattr(lock, method)()
         lock.release()
-        assert (raw(valkey, "EXISTS", "lock:a"), sender(lock)) == (0, "redis")
+        assert (raw(valkey, "EXISTS", "lock:a"), engine_name(lock)) == (0, "redis")
 
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("how", ["method", "command", "before install"])
-def test_a_selected_database_is_used(side, valkey, how):
-    client = side.connect(valkey)
+def test_a_selected_database_is_used(harness, valkey, how):
+    client = harness.connect(valkey)
     if how == "before install":
-        client = side.keep(client.client())
+        client = harness.close_later(client.client())
     else:
-        side.lock_class()
-    side.do(client.execute_command("SELECT", 3) if how == "command" else client.select(3))
-    with side.ours(client, "name", 50):
+        harness.lock_class()
+    harness.resolve(client.execute_command("SELECT", 3) if how == "command" else client.select(3))
+    with harness.redbolt_lock(client, "name", 50):
         assert (raw(f"{valkey.url}/3", "EXISTS", "name"), raw(valkey, "EXISTS", "name")) == (1, 0)
 
 
-def test_a_named_class_keeps_its_database_and_warns(valkey, caplog, engine_kind):
+def test_explicit_lock_class_ignores_select_and_warns(valkey, caplog, engine_kind):
     with redis.Redis.from_url(valkey.url) as plain, plain.client() as single:
         single.select(3)
         for kind in (redbolt.compat.redis_py.Lock, redbolt.Lock):
@@ -156,34 +154,34 @@ def test_a_named_class_keeps_its_database_and_warns(valkey, caplog, engine_kind)
             assert ["db=" in message for message in caplog.messages] == [True]
 
 
-def test_a_login_by_command_is_used(side, valkey, request):
+def test_credentials_from_an_auth_command_are_used(harness, valkey, request):
     raw(valkey, "ACL", "SETUSER", "reader", "reset", "on", ">pw", "~*", "+@all", "-set")
     request.addfinalizer(lambda: raw(valkey, "ACL", "DELUSER", "reader"))
-    client = side.connect(valkey)
-    lock = side.ours(client, "name", 50)
-    side.do(client.auth("pw", "reader"))
+    client = harness.connect(valkey)
+    lock = harness.redbolt_lock(client, "name", 50)
+    harness.resolve(client.auth("pw", "reader"))
     with pytest.raises(redis.exceptions.NoPermissionError):
         lock.acquire()
 
 
 @pytest.mark.parametrize("is_first", [False, True], ids=["wait comes first", "the lock comes first"])
-def test_wait_counts_the_write_of_the_lock_or_warns(side, valkey, caplog, is_first):
+def test_wait_command_disables_the_engine_and_warns_if_a_lock_came_first(harness, valkey, caplog, is_first):
     warn_once.cache_clear()
-    client = side.connect(valkey)
-    lock = side.ours(client, "name", 50)
+    client = harness.connect(valkey)
+    lock = harness.redbolt_lock(client, "name", 50)
     if is_first:
         with lock:
             pass
     for _ in range(2):
-        side.do(client.wait(0, 0))
-    assert sender(lock) == "redis"
+        harness.resolve(client.wait(0, 0))
+    assert engine_name(lock) == "redis"
     assert [record.levelno for record in caplog.records if "WAIT" in record.message] == [
         logging.WARNING
     ] * is_first
 
 
-def test_the_first_call_after_a_restart_works(side, valkey):
-    lock = side.ours(side.connect(valkey), "name", 50)
+def test_the_first_call_after_a_restart_works(harness, valkey):
+    lock = harness.redbolt_lock(harness.connect(valkey), "name", 50)
     with lock:
         pass
     valkey.kill()
@@ -196,12 +194,12 @@ def test_the_first_call_after_a_restart_works(side, valkey):
 
 
 @pytest.mark.parametrize("kind", ["plain", "patched", "mock"])
-def test_each_reason_why_the_client_sends_is_logged_once(side, valkey, caplog, kind):
+def test_each_reason_for_falling_back_to_the_client_is_logged_once(harness, valkey, caplog, kind):
     log_fallback.cache_clear()
     caplog.set_level(logging.INFO, "redbolt")
-    client = side.connect(valkey)
-    lock = side.ours(client, "name", 50)
-    double = mock.AsyncMock() if side.for_asyncio else mock.MagicMock()
+    client = harness.connect(valkey)
+    lock = harness.redbolt_lock(client, "name", 50)
+    double = mock.AsyncMock() if harness.for_asyncio else mock.MagicMock()
     if kind == "patched":
         client.get = double
     elif kind == "mock":
@@ -231,21 +229,21 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_an_unknown_library_stays_as_it_is(valkey, caplog, request, change):
+def test_install_leaves_an_unknown_library_version_unpatched(valkey, caplog, request, change):
     warn_once.cache_clear()
     with CHANGES[change]():
         before = state_of_libraries()
         request.addfinalizer(redbolt.compat.install())
         after = state_of_libraries()
     assert after[:8] == before[:8]
-    assert after[8:] != before[8:]  # valkey-py
+    assert after[8:] != before[8:]  # valkey-py is still patched
     with redis.Redis.from_url(valkey.url) as client, client.lock("name", 50) as lock:
         name, reason = redbolt.engine(lock)
     assert name == "redis"
     assert sum(reason in message for message in caplog.messages) == 1
 
 
-def test_a_new_docstring_and_a_frozen_program_keep_the_engine():
+def test_changed_docstring_or_missing_source_does_not_disable_the_engine():
     with with_changed_source("Returns True", "True"):
         assert _versions.unsupported_reason(REDIS) == ""
     with mock.patch("inspect.getsource", side_effect=OSError):

@@ -14,7 +14,7 @@ from redbolt.compat.redis_py._waiting import WaitingAcquire
 from tests.support.clients import SLACK
 from tests.support.docs import ROOT
 
-DJANGO = """
+DJANGO_PROGRAM = """
 import sys
 from contextlib import closing
 
@@ -22,32 +22,32 @@ import django
 from django.conf import settings
 from django.db import transaction
 
-from tests.compat.sides import Side
+from tests.compat.harness import Harness
 from tests.compat.test_late_commit import waiter_listens
 
 sqlite = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(DATABASES={"default": sqlite, "other": dict(sqlite)})
 django.setup()
-url, way, library = sys.argv[1:]
+url, mode, library = sys.argv[1:]
 
-with closing(Side("threads", way, library)) as side:
-    with side.ours(side.connect(url), "outer", 50), transaction.atomic():
+with closing(Harness("threads", mode, library)) as harness:
+    with harness.redbolt_lock(harness.connect(url), "outer", 50), transaction.atomic():
         pass
-    assert waiter_listens(side, url)
+    assert waiter_listens(harness, url)
 
     print("entering atomic", file=sys.stderr)
     for alias in settings.DATABASES:
         with transaction.atomic(alias):
-            assert not waiter_listens(side, url)
-    assert waiter_listens(side, url)
+            assert not waiter_listens(harness, url)
+    assert waiter_listens(harness, url)
 """
 both_libraries = pytest.mark.parametrize("library", ["redis", "valkey"])
 
 
-def waiter_listens(side, node):
+def waiter_listens(harness, node):
     """Acquire a lock that is released after the first attempt, and return whether the waiter listened."""
-    client = side.connect(node)
-    side.do(client.set("name", "taken"))
+    client = harness.connect(node)
+    harness.resolve(client.set("name", "taken"))
     begin_wait, pause = WaitingAcquire.begin_wait, WaitingAcquire.wait
 
     def release_and_begin(*arguments):
@@ -58,7 +58,7 @@ def waiter_listens(side, node):
     with (
         mock.patch.object(WaitingAcquire, "begin_wait", release_and_begin),
         mock.patch.object(WaitingAcquire, "wait", autospec=True, side_effect=pause) as listen,
-        side.ours(client, "name", 50, sleep=0.01, blocking_timeout=10 * SLACK) as lock,
+        harness.redbolt_lock(client, "name", 50, sleep=0.01, blocking_timeout=10 * SLACK) as lock,
     ):
         assert redbolt.engine(lock.inner).name in ("native", "pure")
     return listen.called
@@ -71,31 +71,31 @@ def uninstall():
 
 
 @both_libraries
-def test_waiter_polls_after_wake_false_until_undo(side, valkey, caplog):
+def test_waiter_polls_after_wake_false_until_undo(harness, valkey, caplog):
     undo = install(wake=False)
-    assert not waiter_listens(side, valkey)
+    assert not waiter_listens(harness, valkey)
 
     undo()
-    assert waiter_listens(side, valkey)
+    assert waiter_listens(harness, valkey)
     assert caplog.messages == []
 
 
-def test_wake_false_wins_over_earlier_and_later_installs(side, valkey, caplog):
+def test_wake_false_wins_over_earlier_and_later_installs(harness, valkey, caplog):
     warn_once.cache_clear()
     assert install(wake=True) == install(wake=False) == install()
     assert caplog.messages == []
 
     install(wake=True)
     assert "install(wake=True) has no effect" in caplog.text
-    assert not waiter_listens(side, valkey)
+    assert not waiter_listens(harness, valkey)
 
 
-def test_undo_of_an_earlier_installation_keeps_polling(side, valkey):
+def test_undo_of_an_earlier_installation_keeps_polling(harness, valkey):
     undo = install()
     undo()
     install(wake=False)
     undo()
-    assert not waiter_listens(side, valkey)
+    assert not waiter_listens(harness, valkey)
 
 
 def test_wake_as_text_raises_and_installs_nothing():
@@ -108,8 +108,8 @@ def test_wake_as_text_raises_and_installs_nothing():
 @pytest.mark.slow
 @pytest.mark.gate
 @both_libraries
-def test_waiter_polls_and_warns_only_inside_django_atomic(valkey, way, library, forced_engine):
-    command = [sys.executable, "-c", DJANGO, valkey.url, way, library]
+def test_waiter_polls_and_warns_only_inside_django_atomic(valkey, mode, library, forced_engine):
+    command = [sys.executable, "-c", DJANGO_PROGRAM, valkey.url, mode, library]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK)
 
     assert done.returncode == 0, done.stderr

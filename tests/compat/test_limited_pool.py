@@ -1,4 +1,4 @@
-"""After `install()`, one connection sends beside a limited pool, and one listens."""
+"""With a size-limited pool, `install()` adds one connection for commands and one for notifications."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -13,12 +13,12 @@ from redis.backoff import NoBackoff
 from redbolt._base import process
 from redbolt.compat.redis_py._methods import Replacements, _PatchedThreadSender
 from redbolt.compat.redis_py._pools import state_of
-from tests.compat.test_pause import LONG, is_listening
+from tests.compat.test_waiter_wake_up import LONG_SLEEP, is_listening
 from tests.support.clients import eventually, raw
 
 
 @pytest.fixture
-def way():
+def mode():
     return "install"
 
 
@@ -28,8 +28,8 @@ def api():
 
 
 @contextmanager
-def occupied(client):
-    """As if another thread were sending on the one connection. Yields its sender."""
+def occupy_connection(client):
+    """Simulate another thread that uses redbolt's only command connection. Yield that thread's sender."""
     with client.lock("other", 50) as other:
         pass
     state = state_of(client)
@@ -46,15 +46,15 @@ def occupied(client):
         (redis.BlockingConnectionPool, 100, True),
     ],
 )
-def test_only_the_default_is_no_limit(valkey, kind, limit, is_limited):
+def test_pool_counts_as_limited_unless_max_connections_is_the_default(valkey, kind, limit, is_limited):
     client = redis.Redis(connection_pool=kind.from_url(valkey.url, max_connections=limit))
     assert (len(state_of(client).slots) == 1) == is_limited
 
 
-def test_it_opens_two_connections(side, proxy):
+def test_install_adds_at_most_two_connections_to_a_limited_pool(harness, proxy):
     pool = redis.BlockingConnectionPool.from_url(proxy.url, max_connections=8)
-    client = side.keep(redis.Redis(connection_pool=pool))
-    side.lock_class()
+    client = harness.close_later(redis.Redis(connection_pool=pool))
+    harness.lock_class()
     holders = {}
 
     def work(number):
@@ -69,11 +69,11 @@ def test_it_opens_two_connections(side, proxy):
     assert 1 <= proxy.open_connections - len(pool._connections) <= 2
 
 
-def test_a_waiter_is_woken_although_the_client_has_sent_its_attempt(side, valkey, background):
+def test_a_waiter_is_woken_although_the_client_has_sent_its_attempt(harness, valkey, background):
     raw(valkey, "SET", "name", "taken")
-    client = side.connect(valkey, max_connections=5)
-    lock = side.ours(client, "name", 50, sleep=LONG, thread_local=False)
-    with occupied(client):
+    client = harness.connect(valkey, max_connections=5)
+    lock = harness.redbolt_lock(client, "name", 50, sleep=LONG_SLEEP, thread_local=False)
+    with occupy_connection(client):
         waiting = background.submit(lock.acquire)
         eventually(is_listening)
         raw(valkey, "DEL", "name")
@@ -82,11 +82,11 @@ def test_a_waiter_is_woken_although_the_client_has_sent_its_attempt(side, valkey
     lock.release()
 
 
-def test_the_client_never_sets_a_token_whose_undo_is_pending(side, valkey):
-    client = side.connect(valkey, max_connections=5)
-    lock = side.ours(client, "name", 50)
+def test_the_client_never_sets_a_token_whose_undo_is_pending(harness, valkey):
+    client = harness.connect(valkey, max_connections=5)
+    lock = harness.redbolt_lock(client, "name", 50)
     with (
-        occupied(client) as last_slot_owner,
+        occupy_connection(client) as last_slot_owner,
         mock.patch.object(last_slot_owner, "_lock_engine", mock.Mock(pending={b"mine"}.__contains__)),
         mock.patch.object(Replacements, "_sender_for", return_value=last_slot_owner),
         mock.patch.object(_PatchedThreadSender, "_send_attempt", side_effect=LookupError),
@@ -96,10 +96,10 @@ def test_the_client_never_sets_a_token_whose_undo_is_pending(side, valkey):
     assert not raw(valkey, "EXISTS", "name")
 
 
-def test_a_forked_child_gets_the_slot_of_a_thread_that_it_lacks(side, valkey):
-    client = side.connect(valkey, max_connections=5)
-    lock = side.ours(client, "name", 50)
-    with occupied(client):
+def test_forked_child_reclaims_the_connection_slot_of_a_parent_thread(harness, valkey):
+    client = harness.connect(valkey, max_connections=5)
+    lock = harness.redbolt_lock(client, "name", 50)
+    with occupy_connection(client):
         state_of(client).generation = process.generation - 1
         with lock:
             pass
@@ -109,12 +109,12 @@ def test_a_forked_child_gets_the_slot_of_a_thread_that_it_lacks(side, valkey):
 @pytest.mark.every_case
 @pytest.mark.parametrize("api", ["threads", "tasks"])
 @pytest.mark.parametrize("first", ["acquire", "reacquire", "owned", "release"])
-def test_the_client_sends_if_the_server_has_no_room(side, valkey, first):
-    client = side.connect(valkey, max_connections=5)
-    side.do(client.ping())
-    lock = side.theirs(client, "name", 50)
+def test_lock_falls_back_to_the_client_if_the_server_is_at_maxclients(harness, valkey, first):
+    client = harness.connect(valkey, max_connections=5)
+    harness.resolve(client.ping())
+    lock = harness.library_lock(client, "name", 50)
     assert first == "acquire" or lock.acquire()
-    side.lock_class()
+    harness.lock_class()
     with redis.Redis.from_url(valkey.url) as admin:
         before = admin.config_get("maxclients")["maxclients"]
         admin.config_set("maxclients", 1)
@@ -128,11 +128,11 @@ def test_the_client_sends_if_the_server_has_no_room(side, valkey, first):
 
 
 @pytest.mark.parametrize("api", ["tasks"])
-def test_tasks_that_retry_together_stay_within_the_limit(side, proxy, valkey):
+def test_tasks_that_retry_together_stay_within_the_limit(harness, proxy, valkey):
     retry = redis.asyncio.retry.Retry(NoBackoff(), 2)
     pool = redis.asyncio.BlockingConnectionPool.from_url(proxy.url, max_connections=3, retry=retry)
     client = redis.asyncio.Redis(connection_pool=pool)
-    side.lock_class()
+    harness.lock_class()
 
     async def main():
         locks = [client.lock(f"name:{number}", 50) for number in range(30)]
@@ -142,6 +142,6 @@ def test_tasks_that_retry_together_stay_within_the_limit(side, proxy, valkey):
         assert all(await asyncio.gather(*(lock.reacquire() for lock in locks)))
         await pool.disconnect()
 
-    side.do(main())
+    harness.resolve(main())
     assert proxy.replies_lost == 1
     assert raw(valkey, "INFO", "stats")["total_connections_received"] <= 3 + 2 + 1

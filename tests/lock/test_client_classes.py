@@ -13,7 +13,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNode
 from tests.clients.test_client_keys import prefix_commands
-from tests.compat.redis_py_async.helpers import in_loop
+from tests.compat.redis_py_async.helpers import async_test
 from tests.support.clients import raw
 
 VALKEY_ERRORS = valkey.exceptions
@@ -34,7 +34,7 @@ def test_a_valkey_client_gets_errors_of_its_library(engine_kind: str, valkey: Lo
         redbolt.Locker(client, engine=engine_kind).acquire("name", retry_times=1)
 
 
-@in_loop
+@async_test
 async def test_a_valkey_client_gets_errors_of_its_library_for_tasks(
     engine_kind: str, valkey: LocalNode
 ) -> None:

@@ -22,7 +22,7 @@ import redbolt.opentelemetry
 import redbolt.prometheus
 import redbolt.sql
 from redbolt._base import events
-from tests.compat.conftest import library, side, way  # noqa: F401
+from tests.compat.conftest import harness, library, mode  # noqa: F401
 from tests.monitoring.test_monitoring import fresh_statistics  # noqa: F401
 from tests.sql.conftest import database  # noqa: F401
 from tests.support.actors import each_api
@@ -172,12 +172,12 @@ def test_sql_lock_reports_spans_and_the_waiter_count(traces, database, backgroun
 
 @pytest.mark.usefixtures("fresh_statistics")
 @pytest.mark.parametrize("sender", ["engine", "client"])
-def test_the_locks_of_redis_py_are_counted_and_traced(traces, side, valkey, background, sender):  # noqa: F811
+def test_the_locks_of_redis_py_are_counted_and_traced(traces, harness, valkey, background, sender):  # noqa: F811
     redbolt.stats()
-    client = side.connect(valkey)
+    client = harness.connect(valkey)
     if sender == "client":
         client.get = mock.Mock()
-    lock = side.ours(client, "order:17", 50, 0.02, blocking_timeout=10, thread_local=False)
+    lock = harness.redbolt_lock(client, "order:17", 50, 0.02, blocking_timeout=10, thread_local=False)
     raw(valkey, "SET", "order:17", "taken")
     assert not lock.acquire(blocking=False)
     waiting = background.submit(lock.acquire)

@@ -1,4 +1,4 @@
-"""The servers, and the comparison of two runs."""
+"""Fixtures that start the servers, and compare a run with redbolt to a run without it."""
 
 import warnings
 from contextlib import ExitStack
@@ -7,18 +7,18 @@ from functools import cache
 import pytest
 
 from tests.compat.differential.clients import CLIENTS
+from tests.compat.differential.intended_differences import differences
 from tests.compat.differential.runs import record
 from tests.compat.differential.servers import FixedAddress
-from tests.compat.differential.wanted import differences
 
 
 @pytest.fixture(scope="module")
 def servers():
-    """Gives the servers of a kind. Start them before a test, or they count as its leak."""
+    """Return a cached factory of servers. Start them before a test, or they count as that test's leak."""
     with ExitStack() as stack:
-        started = cache(lambda kind: kind(stack))
-        started(FixedAddress)
-        yield started
+        get_servers = cache(lambda kind: kind(stack))
+        get_servers(FixedAddress)
+        yield get_servers
 
 
 @cache
@@ -28,18 +28,18 @@ def _expected(case, servers):
 
 @pytest.fixture
 def compare(servers, engine_kind):
-    """Runs a case on both sides. Returns the library's result, and the wanted differences from it."""
+    """Run a case with and without redbolt. Return the library's result and the intended differences."""
     warnings.filterwarnings("ignore", ".*retry_on_timeout", DeprecationWarning)
 
-    def compare(case, way="install"):
-        if case.client == "cluster":  # older ones drop their connections without closing them
+    def compare(case, mode="install"):
+        if case.client == "cluster":  # older cluster clients drop their connections without closing them
             warnings.simplefilter("ignore", ResourceWarning)
-        used = servers(CLIENTS[case.client])
-        theirs = _expected(case, used)
-        ours = record(case, used, way, engine_kind)
-        wanted = differences(case, theirs, ours)
+        case_servers = servers(CLIENTS[case.client])
+        theirs = _expected(case, case_servers)
+        ours = record(case, case_servers, mode, engine_kind)
+        intended = differences(case, theirs, ours)
         assert ours.before == theirs.before, case
-        assert ours == theirs or wanted, f"{theirs[1:]} became {ours[1:]}\nin {case!r}"
-        return theirs.result, wanted
+        assert ours == theirs or intended, f"{theirs[1:]} became {ours[1:]}\nin {case!r}"
+        return theirs.result, intended
 
     return compare

@@ -3,31 +3,31 @@
 from contextlib import contextmanager
 from functools import partial
 
-from tests.compat.differential.servers import ask, tell
+from tests.compat.differential.servers import execute, execute_ok
 from tests.support.clients import Client, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.resp import OK
 
 
-def _cut_off(servers):
+def _disconnect(servers):
     servers.proxy.refuse()
     servers.proxy.reset_connections()
 
 
 @contextmanager
-def _setting(servers, name, value, usual):
+def _override_config(servers, name, value, default):
     with Client(servers.primary) as client:
         assert client.ask("CONFIG", "SET", name, value) == OK
         yield
-        assert client.ask("CONFIG", "SET", name, usual) == OK
+        assert client.ask("CONFIG", "SET", name, default) == OK
 
 
 @contextmanager
 def restart(servers, keeps_data):
-    _cut_off(servers)
+    _disconnect(servers)
     if not keeps_data:
-        tell(servers.primary, "FLUSHALL")
-    eventually(lambda: ask(servers.primary, "SAVE") == OK)  # refused while it saves for a replica
+        execute_ok(servers.primary, "FLUSHALL")
+    eventually(lambda: execute(servers.primary, "SAVE") == OK)  # SAVE fails during a replica sync
     servers.primary.kill()
     yield
     servers.primary.start(empty=False)
@@ -52,7 +52,7 @@ def stall(servers):
     servers.primary.pause()
     yield
     servers.primary.resume()
-    ask(servers.primary, "PING")  # it has now executed what was waiting
+    execute(servers.primary, "PING")  # the server has now executed its pending commands
 
 
 @contextmanager
@@ -64,7 +64,7 @@ def silence(servers):
 
 @contextmanager
 def silent_loss(servers):
-    servers.proxy.forget()
+    servers.proxy.blackhole()
     yield
 
 
@@ -72,20 +72,20 @@ def silent_loss(servers):
 def read_only(servers):
     with FaultProxy(servers.standby) as unreachable:
         unreachable.blackhole()
-        tell(servers.primary, "REPLICAOF", unreachable.host, unreachable.port)
+        execute_ok(servers.primary, "REPLICAOF", unreachable.host, unreachable.port)
         yield
-        tell(servers.primary, "REPLICAOF", "NO", "ONE")
+        execute_ok(servers.primary, "REPLICAOF", "NO", "ONE")
 
 
 @contextmanager
 def script_flush(servers):
-    tell(servers.primary, "SCRIPT", "FLUSH")
+    execute_ok(servers.primary, "SCRIPT", "FLUSH")
     yield
 
 
 @contextmanager
 def max_clients(servers, resets):
-    with _setting(servers, "maxclients", 1, 500):
+    with _override_config(servers, "maxclients", 1, 500):
         if resets:
             servers.proxy.reset_connections()
         yield
@@ -93,7 +93,7 @@ def max_clients(servers, resets):
 
 @contextmanager
 def failover(servers):
-    _cut_off(servers)
+    _disconnect(servers)
     yield
     servers.fail_over()
 
@@ -108,13 +108,13 @@ FAULTS = {
     "silence": silence,
     "silent_loss": silent_loss,
     "read_only": read_only,
-    "full": partial(_setting, name="maxmemory", value=1, usual=0),
+    "full": partial(_override_config, name="maxmemory", value=1, default=0),
     "script_flush": script_flush,
     "max_clients": partial(max_clients, resets=False),
     "reset_at_max_clients": partial(max_clients, resets=True),
     "failover": failover,
 }
-SILENT = ("lost_reply", "stall", "silence", "silent_loss")
+SILENT_FAULTS = ("lost_reply", "stall", "silence", "silent_loss")
 """A client notices these only by its timeout."""
-UNANSWERED = ("reset_reply", "lost_reply", "stall")
+LOST_REPLY_FAULTS = ("reset_reply", "lost_reply", "stall")
 """The server executes a command, but its reply does not arrive."""

@@ -11,33 +11,34 @@ import pytest
 
 import redbolt
 from tests.compat.differential import clients
-from tests.compat.differential.faults import FAULTS, SILENT
-from tests.compat.differential.servers import ask, tell
-from tests.compat.sides import Blocking, Side
+from tests.compat.differential.faults import FAULTS, SILENT_FAULTS
+from tests.compat.differential.servers import execute, execute_ok
+from tests.compat.harness import Harness, SyncAdapter
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually
 from tests.support.resp import NIL, reply
 from tests.support.timing_checks import TimingFailure
 
 NAME = "order:17"
-RIVAL = "rival"
-HANGING = 9 * SLACK  # seconds without a retry, after which a call counts as ignoring its timeout
-IDLE = 0.01  # seconds after which a loop or an engine notices that a connection was closed
+OTHER_TOKEN = "rival"
+HANG_TIMEOUT = 9 * SLACK  # seconds without a retry, after which a call counts as ignoring its timeout
+IDLE_DELAY = 0.01  # seconds after which a loop or an engine notices that a connection was closed
 CALLS = {"acquire": (), "release": (), "extend": (100,), "reacquire": (), "owned": (), "locked": ()}
 
 
 class Case(NamedTuple):
-    """One sequence.
+    """One sequence of lock calls with one fault.
 
     Attributes:
         call: the method that is called during the fault.
         retries: the fault ends before this retry of the client, or else after the call. 0: before the call.
-        key: "taken" by a rival or "expired" just before the fault, or "untouched".
+        key: "taken" by another client or "expired" just before the fault, or "untouched".
         has_long_backoff: whether the last backoff of a release leaves time for redbolt's background work.
         timeout: the client's timeout in seconds, if it has one.
         seed: chooses the calls before and after the fault.
         awaits_release: whether redbolt has to delete the key after the fault.
-        outlasts_limit: whether a silence is longer than redbolt waits for a client without a timeout.
-        token: the token of the acquire during the fault; None: the lock makes one up.
+        exceeds_default_timeout: whether a silence is longer than redbolt waits for a client without a
+            timeout.
+        token: the token of the acquire during the fault; None: the lock generates a token.
     """
 
     client: str
@@ -52,7 +53,7 @@ class Case(NamedTuple):
     timeout: float = LONG_NODE_TIMEOUT
     seed: int = 0
     awaits_release: bool = False
-    outlasts_limit: bool = False
+    exceeds_default_timeout: bool = False
     token: str | None = None
 
     def __str__(self):
@@ -60,7 +61,7 @@ class Case(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The results, or the names of the errors. ``holder`` is who has the key when the fault has ended."""
+    """The results or error names of a run. ``holder`` says who owns the key after the fault."""
 
     before: list
     result: object
@@ -72,29 +73,29 @@ def is_outage(result):
     return isinstance(result, str) and not result.startswith("Lock")
 
 
-def record(case, servers, way, engine_kind):
-    """Run a case by "library" alone, after "install", or with the "compat" classes."""
+def record(case, servers, mode, engine_kind):
+    """Run a case in one mode: "library" (without redbolt), "install" or "compat"."""
     with pytest.MonkeyPatch.context() as patch, servers.new_addresses(), ExitStack() as stack:
         stack.callback(redbolt.close)
-        side = stack.enter_context(closing(Side(case.api, way, case.library)))
+        harness = stack.enter_context(closing(Harness(case.api, mode, case.library)))
         patch.setenv("REDBOLT_ENGINE", engine_kind)
-        clients.replace_defaults(side, case, servers, patch)
-        if case.outlasts_limit:
+        clients.replace_defaults(harness, case, servers, patch)
+        if case.exceeds_default_timeout:
             patch.setattr("redbolt.compat.redis_py._route._DEFAULT_TIMEOUT", case.timeout)
-        run = Run(case, servers, side)
-        if way != "library":
+        run = Run(case, servers, harness)
+        if mode != "library":
             assert redbolt.engine(run.lock.inner).name == engine_kind
         return run.record()
 
 
 class Run:
-    def __init__(self, case, servers, side):
+    def __init__(self, case, servers, harness):
         self.case = case
         self.servers = servers
-        self.side = side
-        self.is_ours = side.way != "library"
-        self.client = side.keep(clients.connect(side, case, servers))
-        make_lock = side.ours if self.is_ours else side.theirs
+        self.harness = harness
+        self.uses_redbolt = harness.mode != "library"
+        self.client = harness.close_later(clients.connect(harness, case, servers))
+        make_lock = harness.redbolt_lock if self.uses_redbolt else harness.library_lock
         self.lock = make_lock(self.client, NAME, timeout=600, blocking=False)
         self.fault = ExitStack()
         self.retries = 0
@@ -105,12 +106,12 @@ class Run:
         result = self.call_during_fault()
 
         is_in_doubt = is_outage(result) and self.case.call in ("acquire", "release")
-        if self.is_ours and self.case.call == "acquire" and result is not True:
-            eventually(self.is_given_up, 10, "the failed acquire is undone")
-        if self.is_ours and self.case.awaits_release:
-            eventually(self.is_given_up, 10, "the failed release is carried out")
+        if self.uses_redbolt and self.case.call == "acquire" and result is not True:
+            eventually(self.is_released, 10, "the failed acquire is undone")
+        if self.uses_redbolt and self.case.awaits_release:
+            eventually(self.is_released, 10, "the failed release is carried out")
         holder = self.holder()
-        if is_in_doubt and self.case.call == "release":  # it may be carried out at any time
+        if is_in_doubt and self.case.call == "release":  # the release may still be executed at any time
             return Record(before, result, holder, [])
 
         if not self.reconnect():
@@ -119,31 +120,31 @@ class Run:
         return Record(before, result, holder, after)
 
     def prepare(self, calls):
-        """Open the connections and load the scripts, so that the fault meets the call's own command."""
-        self.side.do(self.client.get(NAME))
+        """Open the connections and load the scripts, so that the fault hits the call's own command."""
+        self.harness.resolve(self.client.get(NAME))
         calls = ["acquire", "extend", "reacquire", "release", *calls]
         calls.append("release" if self.case.call == "acquire" else "acquire")
         results = [self.call(name) for name in calls]
         if self.case.key == "taken":
-            tell(self.servers.primary, "SET", NAME, RIVAL)
+            execute_ok(self.servers.primary, "SET", NAME, OTHER_TOKEN)
         elif self.case.key == "expired":
-            ask(self.servers.primary, "PEXPIRE", NAME, 0)
+            execute(self.servers.primary, "PEXPIRE", NAME, 0)
         return results
 
     def reconnect(self):
-        """End the connections that the fault has broken, and let other commands replace the client's.
+        """Close the connections that the fault broke, and send commands until the client has reconnected.
 
         Returns whether the client works again. A cluster client of redis-py 5 may never do so.
         """
-        self.servers.proxy.heal_all()
-        self.side.do(asyncio.sleep(IDLE))
-        client = Blocking(self.client, self.side.do)
+        self.servers.proxy.restore_all()
+        self.harness.resolve(asyncio.sleep(IDLE_DELAY))
+        client = SyncAdapter(self.client, self.harness.resolve)
         return any(not is_outage(self.outcome(client.exists, NAME)) for _ in range(20))
 
     def call(self, name):
         return self.outcome(getattr(self.lock, name), *CALLS[name])
 
-    def call_of_case(self):
+    def call_tested_method(self):
         if self.case.token is None:
             return self.call(self.case.call)
         return self.outcome(partial(self.lock.acquire, token=self.case.token))
@@ -154,47 +155,52 @@ class Run:
         except Exception as error:
             if not type(error).__module__.startswith(f"{self.case.library}."):
                 raise
-            # A full server hangs up at once, so it is a race whether a client reads the reason.
+            # A server at its client limit disconnects immediately, so the client may or may not read the
+            # reason.
             return type(error).__name__.replace("MaxClientsReachedError", "ConnectionError")
 
     def call_during_fault(self):
         case = self.case
-        is_limited = clients.has_timeout(self.side, self.client) or (self.is_ours and case.outlasts_limit)
+        has_timeout = clients.has_timeout(self.harness, self.client) or (
+            self.uses_redbolt and case.exceeds_default_timeout
+        )
         with closing(self.fault), pytest.MonkeyPatch.context() as patch:
             self.fault.enter_context(FAULTS[case.fault](self.servers))
             if case.retries == 0:
                 self.fault.close()
-            self.side.do(asyncio.sleep(IDLE))
-            clients.before_each_retry(self.side, case, patch, self.note_retry)
-            if case.fault not in SILENT:
-                return self.call_of_case()
+            self.harness.resolve(asyncio.sleep(IDLE_DELAY))
+            clients.before_each_retry(self.harness, case, patch, self.on_retry)
+            if case.fault not in SILENT_FAULTS:
+                return self.call_tested_method()
 
-            rescue = threading.Timer(HANGING if is_limited else 2 * case.timeout, self.end_silence)
+            rescue = threading.Timer(HANG_TIMEOUT if has_timeout else 2 * case.timeout, self.end_silence)
             rescue.start()
             try:
-                return self.call_of_case()
+                return self.call_tested_method()
             finally:
                 rescue.cancel()
                 rescue.join()
 
     def end_silence(self):
         self.fault.close()
-        self.servers.proxy.heal_all()
+        self.servers.proxy.restore_all()
 
-    def note_retry(self):
+    def on_retry(self):
         if threading.current_thread() is not threading.main_thread():
             return
         self.retries += 1
         if self.retries != self.case.retries:
             return
         self.fault.close()
-        if self.is_ours and self.case.has_long_backoff and self.case.call == "release":
+        if self.uses_redbolt and self.case.has_long_backoff and self.case.call == "release":
             with suppress(TimingFailure):
                 eventually(lambda: self.holder() != "us", 0.6)
 
-    def is_given_up(self):
-        self.side.do(asyncio.sleep(0))
+    def is_released(self):
+        self.harness.resolve(asyncio.sleep(0))
         return self.holder() != "us"
 
     def holder(self):
-        return {NIL: "nobody", reply(RIVAL): RIVAL}.get(ask(self.servers.primary, "GET", NAME), "us")
+        return {NIL: "nobody", reply(OTHER_TOKEN): OTHER_TOKEN}.get(
+            execute(self.servers.primary, "GET", NAME), "us"
+        )

@@ -9,23 +9,23 @@ import redis
 import redis.lock
 from redis.backoff import NoBackoff
 
-Make: TypeAlias = Callable[..., Any]
-Connect: TypeAlias = Callable[..., redis.Redis]
+LockFactory: TypeAlias = Callable[..., Any]
+ClientFactory: TypeAlias = Callable[..., redis.Redis]
 
 
-SPY = "redis.call('rpush', 'spy', KEYS[1], unpack(ARGV)) return %d"
+SPY_SCRIPT = "redis.call('rpush', 'spy', KEYS[1], unpack(ARGV)) return %d"
 
 
-class Counting(NoBackoff):
-    """A back-off that has state."""
+class CountingBackoff(NoBackoff):
+    """A stateful backoff that counts its calls."""
 
-    computed = 0
+    call_count = 0
 
     def __init__(self) -> None:
         super().__init__()
         self.failures = 0
 
     def compute(self, failures: int) -> float:
-        Counting.computed += 1
+        CountingBackoff.call_count += 1
         self.failures = failures
         return 0.0

@@ -15,7 +15,7 @@ from redis.retry import Retry
 import redbolt
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.compat.redis_py.helpers import Connect, Counting, Make
+from tests.compat.redis_py.helpers import ClientFactory, CountingBackoff, LockFactory
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.proxy import FaultProxy
@@ -24,16 +24,16 @@ from tests.support.scripted_node import ScriptedNode
 from tests.support.signals import Interrupted
 from tests.support.timing_checks import timing_check
 
-LIMIT = 0.2 * SLACK
+SOCKET_TIMEOUT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""
 
 
-def _errors(make: Make, client: redis.Redis) -> list[tuple[type, str]]:
+def _collect_errors(make: LockFactory, client: redis.Redis) -> list[tuple[type, str]]:
     """Return what each call raises when the server fails."""
     lock = make(client, "name", timeout=9, thread_local=False)
-    told = []
+    outcomes = []
 
-    def holding(call: Callable[[], object]) -> Callable[[], object]:
+    def with_token(call: Callable[[], object]) -> Callable[[], object]:
         def run() -> object:
             lock.local.token = b"t"
             return call()
@@ -42,44 +42,50 @@ def _errors(make: Make, client: redis.Redis) -> list[tuple[type, str]]:
 
     calls = (
         functools.partial(lock.acquire, blocking=False), lock.locked, lock.owned,
-        holding(lambda: lock.extend(1)), holding(lock.reacquire), holding(lock.release), holding(lock.owned),
+        with_token(lambda: lock.extend(1)), with_token(lock.reacquire), with_token(lock.release),
+        with_token(lock.owned),
     )  # fmt: skip
     for call in calls:
         with pytest.raises(redis.exceptions.RedisError) as caught:
             call()
-        told.append((caught.type, str(caught.value).partition(" script: ")[0]))
+        outcomes.append((caught.type, str(caught.value).partition(" script: ")[0]))
         client.connection_pool.disconnect()
-    assert lock.local.token == b"t"  # of the last call
-    return told
+    assert lock.local.token == b"t"  # the last call has set this token
+    return outcomes
 
 
 @pytest.mark.timing
-def test_an_unresponsive_server_raises_timeout_error(ours: Make, connect: Connect, valkey: LocalNode) -> None:
+def test_an_unresponsive_server_raises_timeout_error(
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
+) -> None:
     with paused(valkey):
-        told = _errors(ours, connect(valkey, socket_timeout=LIMIT))
-    assert {error_type for error_type, _ in told} == {redis.exceptions.TimeoutError}
+        outcomes = _collect_errors(compat_lock, connect(valkey, socket_timeout=SOCKET_TIMEOUT))
+    assert {error_type for error_type, _ in outcomes} == {redis.exceptions.TimeoutError}
 
 
-def _taken(lock: Any) -> bool:
+def _try_acquire(lock: Any) -> bool:
     try:
         return bool(lock.acquire(blocking=False))
     except redis.exceptions.TimeoutError:  # the node is skipped until its late replies have been read
         return False
 
 
-def test_a_user_without_rights_gets_the_error_of_redis_py(
-    ours: Make, connect: Connect, valkey: LocalNode
+def test_missing_permissions_raise_the_same_error_as_redis_py(
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
 ) -> None:
     raw(valkey, "ACL", "SETUSER", "reader", "on", "nopass", "~*", "+ping", "+client", "+hello")
     try:
         url = f"redis://reader:any@{valkey.host}:{valkey.port}"
-        told, reference = _errors(ours, connect(url)), _errors(redis.lock.Lock, connect(url))
+        outcomes, reference = (
+            _collect_errors(compat_lock, connect(url)),
+            _collect_errors(redis.lock.Lock, connect(url)),
+        )
         redbolt.close()
     finally:
         raw(valkey, "ACL", "DELUSER", "reader")
-    assert told[0] == reference[0]  # the other calls use different commands
-    assert {error_type for error_type, _ in told} == {error_type for error_type, _ in reference}
-    assert {error_type for error_type, _ in told} == {redis.exceptions.NoPermissionError}
+    assert outcomes[0] == reference[0]  # the other calls use different commands
+    assert {error_type for error_type, _ in outcomes} == {error_type for error_type, _ in reference}
+    assert {error_type for error_type, _ in outcomes} == {redis.exceptions.NoPermissionError}
 
 
 @pytest.mark.parametrize(
@@ -97,31 +103,33 @@ def test_a_user_without_rights_gets_the_error_of_redis_py(
         "BUSY Valkey is busy running a script.",
     ],
 )
-def test_errors_of_the_server(text: str, ours: Make, connect: Connect) -> None:
+def test_server_errors_raise_the_same_error_as_redis_py(
+    text: str, compat_lock: LockFactory, connect: ClientFactory
+) -> None:
     def answer(argv: Any) -> bytes:
-        quiet = argv[0].upper() in (b"CLIENT", b"HELLO", b"PING")
-        return OK if quiet else error(text)
+        is_handshake = argv[0].upper() in (b"CLIENT", b"HELLO", b"PING")
+        return OK if is_handshake else error(text)
 
     with ScriptedNode(answer=answer) as server:
-        told = []
-        for make in (redis.lock.Lock, ours):
+        outcomes = []
+        for make in (redis.lock.Lock, compat_lock):
             client = connect(server, protocol=2)
             with pytest.raises(redis.exceptions.RedisError) as caught:
                 make(client, "name").acquire(blocking=False)
-            told.append((caught.type, str(caught.value)))
+            outcomes.append((caught.type, str(caught.value)))
             client.close()
         redbolt.close()
-    assert told[0] == told[1]
+    assert outcomes[0] == outcomes[1]
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_an_acquire_whose_reply_was_lost_leaves_no_key(
-    then: Any, ours: Make, connect: Connect, valkey: LocalNode
+    then: Any, compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
 ) -> None:
     with FaultProxy(valkey) as proxy:
-        client = connect(proxy, socket_timeout=LIMIT)
-        lock = ours(client, "name")
+        client = connect(proxy, socket_timeout=SOCKET_TIMEOUT)
+        lock = compat_lock(client, "name")
         with lock:
             pass
         proxy.drop_reply("SET", then)
@@ -136,29 +144,29 @@ def test_an_acquire_whose_reply_was_lost_leaves_no_key(
 
 
 def test_a_connection_reset_raises_the_same_error_as_redis_py(
-    ours: Make, connect: Connect, valkey: LocalNode
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
 ) -> None:
     with FaultProxy(valkey) as proxy:
-        told = []
-        for make in (redis.lock.Lock, ours):
+        outcomes = []
+        for make in (redis.lock.Lock, compat_lock):
             lock = make(connect(proxy), "name")
             with lock:
                 pass
             proxy.drop_reply("SET", "reset")
             with pytest.raises(redis.exceptions.ConnectionError) as caught:
                 lock.acquire()
-            told.append(str(caught.value))
+            outcomes.append(str(caught.value))
             proxy.clear_faults()
             raw(valkey, "DEL", "name")
-        assert told[0] == told[1]
+        assert outcomes[0] == outcomes[1]
         redbolt.close()
 
 
 @pytest.mark.timing
-def test_an_own_token_is_set_again_only_after_its_late_answers(
-    ours: Make, connect: Connect, valkey: LocalNode
+def test_custom_token_can_be_reused_after_a_timed_out_acquire(
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
 ) -> None:
-    lock = ours(connect(valkey, socket_timeout=LIMIT), "name")
+    lock = compat_lock(connect(valkey, socket_timeout=SOCKET_TIMEOUT), "name")
     with lock:
         pass
     with paused(valkey):
@@ -170,26 +178,32 @@ def test_an_own_token_is_set_again_only_after_its_late_answers(
 
 
 @pytest.mark.parametrize("call", ["acquire", "locked"])
-def test_errors_of_the_server_are_not_repeated(
-    call: str, ours: Make, connect: Connect, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+def test_server_errors_are_not_retried(
+    call: str,
+    compat_lock: LockFactory,
+    connect: ClientFactory,
+    valkey: LocalNode,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    client = connect(valkey, retry=Retry(Counting(), 3))
+    client = connect(valkey, retry=Retry(CountingBackoff(), 3))
     client.lpush("name", "element")
-    monkeypatch.setattr(Counting, "computed", 0)
+    monkeypatch.setattr(CountingBackoff, "call_count", 0)
     with pytest.raises(redis.exceptions.ResponseError):
-        getattr(ours(client, "name", timeout=-1), call)()
-    assert Counting.computed == 0
+        getattr(compat_lock(client, "name", timeout=-1), call)()
+    assert CountingBackoff.call_count == 0
 
 
 @pytest.mark.timing
-def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: LocalNode) -> None:
+def test_release_with_a_lost_reply_raises_timeout_error_and_keeps_the_token(
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
+) -> None:
     with FaultProxy(valkey) as proxy:
-        lock = ours(connect(proxy, socket_timeout=LIMIT), "name")
+        lock = compat_lock(connect(proxy, socket_timeout=SOCKET_TIMEOUT), "name")
         lock.acquire()
         proxy.drop_reply()
         with pytest.raises(redis.exceptions.TimeoutError):
             lock.release()
-        assert lock.local.token is not None  # so the release can be repeated
+        assert lock.local.token is not None  # so the release can be retried
         proxy.clear_faults()
         eventually(lambda: not lock._lock_engine.unavailable(), what="the reset connection is replaced")
         with timing_check():
@@ -201,10 +215,10 @@ def test_a_release_whose_reply_is_lost(ours: Make, connect: Connect, valkey: Loc
 
 
 def test_a_release_leaves_the_token_of_the_next_acquire(
-    ours: Make, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
+    compat_lock: LockFactory, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Threads may share the token: another one may acquire before the release has returned."""
-    lock = ours(client, "name", thread_local=False)
+    """Threads may share the token: another thread may acquire before the release has returned."""
+    lock = compat_lock(client, "name", thread_local=False)
     lock.acquire()
     release = lock.do_release
 
@@ -220,9 +234,11 @@ def test_a_release_leaves_the_token_of_the_next_acquire(
 
 
 @pytest.mark.slow
-def test_a_client_without_time_limit(ours: Make, connect: Connect, valkey: LocalNode) -> None:
+def test_client_without_socket_timeout_waits_for_a_stalled_server(
+    compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
+) -> None:
     """Without a socket timeout the lock waits for the server, unlike `redbolt.Lock`."""
-    lock = ours(connect(valkey, socket_timeout=None), "name")
+    lock = compat_lock(connect(valkey, socket_timeout=None), "name")
     with lock:
         pass
     valkey.pause()
@@ -234,31 +250,31 @@ def test_a_client_without_time_limit(ours: Make, connect: Connect, valkey: Local
 
 
 def test_an_interrupt_after_the_key_is_set_leaves_no_key(engine_kind: str, client: redis.Redis) -> None:
-    class Late(redis_py.Lock):
+    class InterruptedLock(redis_py.Lock):
         def do_acquire(self, token: bytes) -> bool:
             assert super().do_acquire(token)
             raise Interrupted
 
-    lock = Late(client, "name", engine=engine_kind)
+    lock = InterruptedLock(client, "name", engine=engine_kind)
     with pytest.raises(Interrupted):
         lock.acquire()
     assert lock.local.token is None
     eventually(lambda: not client.exists("name"), 5, "the key is gone")
 
 
-def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(
+def test_interrupted_acquire_does_not_undo_an_earlier_hold_with_the_same_token(
     engine_kind: str, client: redis.Redis
 ) -> None:
     holder = redis_py.Lock(client, "name", engine=engine_kind)
     assert holder.acquire(token="own")
 
-    class Late(redis_py.Lock):
+    class InterruptedLock(redis_py.Lock):
         def do_acquire(self, token: bytes) -> bool:
             assert not super().do_acquire(token)
             raise Interrupted
 
     with pytest.raises(Interrupted):
-        Late(client, "name", engine=engine_kind).acquire(token="own")
+        InterruptedLock(client, "name", engine=engine_kind).acquire(token="own")
     client.set("marker", "token")
     holder._lock_engine.undo(b"marker", b"token")  # is queued after any undo of the interrupted acquire
     eventually(lambda: not client.exists("marker"), 5, "the queue was worked off")
@@ -267,11 +283,11 @@ def test_an_interrupt_spares_an_earlier_hold_with_the_same_token(
 
 
 @pytest.mark.parametrize("call", ["extend", "release"])
-def test_another_thread_waits_for_the_answer_of_the_same_token(
-    call: str, engine_kind: str, ours: Make, connect: Connect, valkey: LocalNode
+def test_call_waits_for_another_threads_pending_write_with_the_same_token(
+    call: str, engine_kind: str, compat_lock: LockFactory, connect: ClientFactory, valkey: LocalNode
 ) -> None:
     """A pending write of the same token by another thread is completed first, so the result is correct."""
-    lock = ours(connect(valkey), "name", timeout=20, thread_local=False)
+    lock = compat_lock(connect(valkey), "name", timeout=20, thread_local=False)
     lock.acquire()
     lock.extend(0)  # loads the script into the server
     token = lock.local.token

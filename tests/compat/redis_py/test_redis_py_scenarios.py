@@ -13,7 +13,7 @@ import redis.lock
 import redbolt
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.compat.redis_py.helpers import Make
+from tests.compat.redis_py.helpers import LockFactory
 
 
 class FakeTime:
@@ -50,33 +50,35 @@ class FakeTime:
     ],
     ids=str,
 )
-def test_it_waits_as_redis_py_does(
+def test_blocking_acquire_sleeps_and_times_out_like_redis_py(
     options: dict[str, Any],
     in_constructor: bool,
-    ours: Make,
+    compat_lock: LockFactory,
     client: redis.Redis,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     client.set("name", "taken")
-    told = []
-    for make, module in ((redis.lock.Lock, redis.lock), (ours, redis_py._lock)):
+    outcomes = []
+    for make, module in ((redis.lock.Lock, redis.lock), (compat_lock, redis_py._lock)):
         fake = FakeTime()
         monkeypatch.setattr(module, "mod_time", fake)
         lock = make(client, "name", **(options if in_constructor else {}))
         result: object
         try:
             result = lock.acquire(**({} if in_constructor else options))
-        except RuntimeError as problem:
-            result = str(problem)
-        told.append((result, fake.sleeps, fake.now))
-    assert told[0] == told[1]
+        except RuntimeError as error:
+            result = str(error)
+        outcomes.append((result, fake.sleeps, fake.now))
+    assert outcomes[0] == outcomes[1]
 
 
-# ---- together with redis-py's lock, and in its place ----
+# ---- interoperability with redis-py's lock ----
 
 
-def test_both_exclude_each_other(ours: Make, client: redis.Redis) -> None:
-    mine, reference = ours(client, "name", timeout=9), redis.lock.Lock(client, "name", timeout=9)
+def test_compat_lock_and_redis_py_lock_exclude_each_other(
+    compat_lock: LockFactory, client: redis.Redis
+) -> None:
+    mine, reference = compat_lock(client, "name", timeout=9), redis.lock.Lock(client, "name", timeout=9)
     for holder, other in ((mine, reference), (reference, mine)):
         assert holder.acquire(blocking=False)
         assert not other.acquire(blocking=False)
@@ -92,7 +94,7 @@ def test_both_exclude_each_other(ours: Make, client: redis.Redis) -> None:
             holder.release()
 
 
-def test_a_client_makes_a_lock_of_redbolt(
+def test_client_lock_accepts_redbolt_lock_as_lock_class(
     engine_kind: str, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
@@ -121,16 +123,16 @@ def test_the_lock_arguments_of_valkey_py_are_accepted(lock_class: Any, client: r
     assert not client.exists("name")
 
 
-@pytest.mark.parametrize("what", ["redis://localhost", redbolt.Node(), None, 7], ids=str)
-def test_it_needs_a_client(what: Any) -> None:
+@pytest.mark.parametrize("not_a_client", ["redis://localhost", redbolt.Node(), None, 7], ids=str)
+def test_compat_lock_rejects_anything_but_a_client(not_a_client: Any) -> None:
     with pytest.raises(TypeError, match=r"redis\.Redis"):
-        redis_py.Lock(what, "name")
+        redis_py.Lock(not_a_client, "name")
 
 
-def test_a_client_of_a_derived_class(engine_kind: str, valkey: LocalNode) -> None:
-    class Special(redis.Redis):
+def test_compat_lock_accepts_a_client_subclass(engine_kind: str, valkey: LocalNode) -> None:
+    class ClientSubclass(redis.Redis):
         pass
 
-    with Special(valkey.host, valkey.port) as special:
+    with ClientSubclass(valkey.host, valkey.port) as special:
         with redis_py.Lock(special, "name", timeout=5, engine=engine_kind):
             assert special.exists("name")

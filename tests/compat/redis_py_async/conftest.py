@@ -7,9 +7,9 @@ import functools
 import pytest
 
 from redbolt.compat import redis_py
-from tests.compat.redis_py_async.helpers import Make
+from tests.compat.redis_py_async.helpers import LockFactory
 
 
 @pytest.fixture
-def ours(engine_kind: str) -> Make:
+def compat_lock(engine_kind: str) -> LockFactory:
     return functools.partial(redis_py.AsyncLock, engine=engine_kind)

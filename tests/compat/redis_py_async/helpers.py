@@ -15,13 +15,13 @@ from redis.backoff import NoBackoff
 
 from tests.support.clients import SLACK, HasAddress, eventually, raw
 
-REFERENCE = redis.asyncio.lock.Lock
+REDIS_PY_LOCK = redis.asyncio.lock.Lock
 
 Client: TypeAlias = redis.asyncio.Redis
-Make: TypeAlias = Callable[..., Any]
+LockFactory: TypeAlias = Callable[..., Any]
 
 
-def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Run a coroutine function as a test."""
 
     @functools.wraps(test)
@@ -32,7 +32,7 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 
 
 @asynccontextmanager
-async def connected(node: HasAddress | str, **options: Any) -> AsyncIterator[Client]:
+async def open_client(node: HasAddress | str, **options: Any) -> AsyncIterator[Client]:
     """Open a client, by default without retries."""
     options = {"retry": Retry(NoBackoff(), 0), "socket_timeout": 5 * SLACK, **options}
     client: Client = redis.asyncio.Redis.from_url(node if isinstance(node, str) else node.url, **options)
@@ -42,10 +42,10 @@ async def connected(node: HasAddress | str, **options: Any) -> AsyncIterator[Cli
         await client.aclose()
 
 
-async def soon(predicate: Callable[[], object], what: str) -> None:
+async def eventually_async(predicate: Callable[[], object], what: str) -> None:
     """Wait until ``predicate`` is true, without blocking the event loop."""
     await asyncio.to_thread(eventually, predicate, 5, what)
 
 
-def gone(node: HasAddress, name: str = "name") -> Callable[[], bool]:
+def key_is_gone(node: HasAddress, name: str = "name") -> Callable[[], bool]:
     return lambda: not raw(node, "EXISTS", name)

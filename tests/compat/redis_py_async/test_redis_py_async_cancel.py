@@ -11,13 +11,20 @@ from redis.exceptions import LockNotOwnedError
 
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.compat.redis_py_async.helpers import REFERENCE, Make, connected, gone, in_loop, soon
+from tests.compat.redis_py_async.helpers import (
+    REDIS_PY_LOCK,
+    LockFactory,
+    async_test,
+    eventually_async,
+    key_is_gone,
+    open_client,
+)
 from tests.support.clients import raw
 from tests.support.event_loops import run_loop_iterations
 from tests.support.faults import paused
 
 
-async def _cancelled(task: asyncio.Task[Any]) -> bool:
+async def _try_cancel(task: asyncio.Task[Any]) -> bool:
     """Cancel a task, and return whether it was cancelled before it finished."""
     task.cancel()
     try:
@@ -28,15 +35,17 @@ async def _cancelled(task: asyncio.Task[Any]) -> bool:
 
 
 @pytest.mark.parametrize("taken", [False, True], ids=["free", "taken"])
-@in_loop
-async def test_a_cancelled_acquire_leaves_no_key(taken: bool, ours: Make, valkey: LocalNode) -> None:
+@async_test
+async def test_a_cancelled_acquire_leaves_no_key(
+    taken: bool, compat_lock: LockFactory, valkey: LocalNode
+) -> None:
     """The acquires are cancelled at many different moments. Their keys have no TTL."""
     moments = random.Random(7).choices([*range(7), 0.0001, 0.0003, 0.001], k=150)
-    in_time = 0
-    async with connected(valkey) as client:
-        holder = ours(client, "name")
+    cancelled_count = 0
+    async with open_client(valkey) as client:
+        holder = compat_lock(client, "name")
         for moment in moments:
-            lock = ours(client, "name", sleep=0)
+            lock = compat_lock(client, "name", sleep=0)
             if taken:
                 assert await holder.acquire(blocking=False)
             task = asyncio.create_task(lock.acquire())
@@ -47,8 +56,8 @@ async def test_a_cancelled_acquire_leaves_no_key(taken: bool, ours: Make, valkey
                     await asyncio.sleep(0)
             if taken:
                 releasing = asyncio.create_task(holder.release())
-            if await _cancelled(task):
-                in_time += 1
+            if await _try_cancel(task):
+                cancelled_count += 1
                 assert lock.local.token is None
             else:
                 assert raw(valkey, "GET", "name") == lock.local.token
@@ -57,24 +66,26 @@ async def test_a_cancelled_acquire_leaves_no_key(taken: bool, ours: Make, valkey
                 await releasing
             assert await holder.acquire(blocking=False), moment
             await holder.release()
-    assert in_time > 20
-    assert gone(valkey)()
+    assert cancelled_count > 20
+    assert key_is_gone(valkey)()
 
 
-@in_loop
-async def test_an_acquire_cancelled_before_its_reply_leaves_no_key(ours: Make, valkey: LocalNode) -> None:
-    async with connected(valkey) as client:
-        async with ours(client, "other"):
+@async_test
+async def test_an_acquire_cancelled_before_its_reply_leaves_no_key(
+    compat_lock: LockFactory, valkey: LocalNode
+) -> None:
+    async with open_client(valkey) as client:
+        async with compat_lock(client, "other"):
             pass
-        lock = ours(client, "name")
+        lock = compat_lock(client, "name")
         tasks = []
         with paused(valkey):
             for name in ("name", "another", "third"):
-                tasks.append(asyncio.create_task(ours(client, name).acquire()))
-            tasks.append(asyncio.create_task(ours(client, "own").acquire(token="t")))
+                tasks.append(asyncio.create_task(compat_lock(client, name).acquire()))
+            tasks.append(asyncio.create_task(compat_lock(client, "own").acquire(token="t")))
             await asyncio.sleep(0.01)
-            assert await _cancelled(tasks[0])
-            assert await _cancelled(tasks[3])
+            assert await _try_cancel(tasks[0])
+            assert await _try_cancel(tasks[3])
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(tasks[1], 0.01)
         assert await tasks[2]
@@ -83,60 +94,60 @@ async def test_an_acquire_cancelled_before_its_reply_leaves_no_key(ours: Make, v
         await lock.release()
 
 
-@in_loop
+@async_test
 async def test_nothing_is_sent_for_an_acquire_that_is_cancelled_between_its_tries(
-    ours: Make, valkey: LocalNode
+    compat_lock: LockFactory, valkey: LocalNode
 ) -> None:
     raw(valkey, "SET", "name", "taken")
-    async with connected(valkey) as client:
-        lock = ours(client, "name", sleep=60)
+    async with open_client(valkey) as client:
+        lock = compat_lock(client, "name", sleep=60)
         task = asyncio.create_task(lock.acquire())
-        assert await ours(client, "name").locked()  # sent after the attempt
+        assert await compat_lock(client, "name").locked()  # sent after the attempt
         await asyncio.sleep(0.01)
         before = raw(valkey, "INFO", "commandstats")
-        assert await _cancelled(task)
-        assert await ours(client, "name").locked()  # sent after any command of the cancellation
+        assert await _try_cancel(task)
+        assert await compat_lock(client, "name").locked()  # sent after any command of the cancellation
         after = raw(valkey, "INFO", "commandstats")
         assert not {name for name in after if after[name] != before.get(name)} & {
             "cmdstat_eval", "cmdstat_evalsha", "cmdstat_delifeq", "cmdstat_set",
         }  # fmt: skip
 
 
-@in_loop
+@async_test
 async def test_a_cancellation_after_the_key_is_set_removes_a_generated_token(
     engine_kind: str, valkey: LocalNode
 ) -> None:
     granted = asyncio.Event()
 
-    class Late(redis_py.AsyncLock):
+    class SlowLock(redis_py.AsyncLock):
         async def do_acquire(self, token: bytes) -> bool:
             done = await super().do_acquire(token)
             granted.set()
             await asyncio.sleep(60)
             return done
 
-    async with connected(valkey) as client:
+    async with open_client(valkey) as client:
         for token in (None, "own"):
             granted.clear()
-            lock = Late(client, "name", engine=engine_kind)
+            lock = SlowLock(client, "name", engine=engine_kind)
             task = asyncio.create_task(lock.acquire(token=token))
             await granted.wait()
             assert raw(valkey, "EXISTS", "name")
-            assert await _cancelled(task)
+            assert await _try_cancel(task)
             assert lock.local.token is None
             if token is None:
-                await soon(gone(valkey), "the key is gone")
-        assert raw(valkey, "GET", "name") == b"own"  # it may be from an earlier acquire
+                await eventually_async(key_is_gone(valkey), "the key is gone")
+        assert raw(valkey, "GET", "name") == b"own"  # a custom token may belong to an earlier acquire
 
 
-@in_loop
-async def test_a_release_that_was_cancelled_can_be_repeated(ours: Make, valkey: LocalNode) -> None:
-    async with connected(valkey) as client:
-        for make in (REFERENCE, ours):
+@async_test
+async def test_cancelled_release_can_be_retried(compat_lock: LockFactory, valkey: LocalNode) -> None:
+    async with open_client(valkey) as client:
+        for make in (REDIS_PY_LOCK, compat_lock):
             lock = make(client, "name", timeout=60)
             await lock.acquire()
             token = lock.local.token
-            assert await _cancelled(asyncio.create_task(lock.release()))  # before the release has started
+            assert await _try_cancel(asyncio.create_task(lock.release()))  # before the release has started
             assert lock.local.token == token
             await lock.release()
             assert lock.local.token is None
@@ -146,9 +157,9 @@ async def test_a_release_that_was_cancelled_can_be_repeated(ours: Make, valkey: 
                 task = asyncio.create_task(lock.release())
                 # On an open connection, sending takes loop iterations and no time.
                 await run_loop_iterations(50)
-                assert await _cancelled(task)
+                assert await _try_cancel(task)
                 assert lock.local.token == token
-            await soon(gone(valkey), "it was sent")
+            await eventually_async(key_is_gone(valkey), "it was sent")
             with pytest.raises(LockNotOwnedError):
                 await lock.release()
             assert lock.local.token is None

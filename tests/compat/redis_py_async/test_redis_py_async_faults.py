@@ -14,18 +14,18 @@ from redis.exceptions import LockError
 
 import redbolt
 from redbolt.local import LocalNode
-from tests.compat.redis_py_async.helpers import Client, Make, connected, gone, in_loop
+from tests.compat.redis_py_async.helpers import Client, LockFactory, async_test, key_is_gone, open_client
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import paused
 from tests.support.resp import OK, error
 from tests.support.scripted_node import ScriptedNode
 
-LIMIT = 0.2 * SLACK
+SOCKET_TIMEOUT = 0.2 * SLACK
 """Socket timeout in seconds of clients whose servers fail."""
 
 
-@in_loop
-async def test_a_release_that_failed_can_be_repeated(ours: Make) -> None:
+@async_test
+async def test_failed_release_can_be_retried(compat_lock: LockFactory) -> None:
     refuse = True
 
     def answer(argv: Any) -> bytes:
@@ -35,8 +35,8 @@ async def test_a_release_that_failed_can_be_repeated(ours: Make) -> None:
         return error("LOADING Redis is loading the dataset in memory") if refuse else b":1\r\n"
 
     with ScriptedNode(answer=answer) as server:
-        async with connected(server, protocol=2) as client:
-            lock = ours(client, "name")
+        async with open_client(server, protocol=2) as client:
+            lock = compat_lock(client, "name")
             assert await lock.acquire(token="t")
             with pytest.raises(redis.exceptions.BusyLoadingError):
                 await lock.release()
@@ -47,28 +47,30 @@ async def test_a_release_that_failed_can_be_repeated(ours: Make) -> None:
         redbolt.close()
 
 
-async def _errors(make: Make, client: Client) -> list[tuple[type, str]]:
+async def _collect_errors(make: LockFactory, client: Client) -> list[tuple[type, str]]:
     """Return what each call raises when the server fails."""
     lock = make(client, "name", timeout=9)
     lock.local.token = b"t"
-    told = []
+    outcomes = []
     for call in (
         functools.partial(lock.acquire, blocking=False), lock.locked, lock.owned,
         functools.partial(lock.extend, 1), lock.reacquire, lock.release,
     ):  # fmt: skip
         with pytest.raises(redis.exceptions.RedisError) as caught:
             await call()
-        told.append((caught.type, str(caught.value).partition(" script: ")[0]))
+        outcomes.append((caught.type, str(caught.value).partition(" script: ")[0]))
         await client.connection_pool.disconnect()
     assert lock.local.token == b"t"
-    return told
+    return outcomes
 
 
 @pytest.mark.timing
-@in_loop
-async def test_an_own_token_waits_for_its_late_answers(ours: Make, valkey: LocalNode) -> None:
-    async with connected(valkey, socket_timeout=LIMIT) as client:
-        lock = ours(client, "name")
+@async_test
+async def test_custom_token_can_be_reused_after_a_timed_out_acquire(
+    compat_lock: LockFactory, valkey: LocalNode
+) -> None:
+    async with open_client(valkey, socket_timeout=SOCKET_TIMEOUT) as client:
+        lock = compat_lock(client, "name")
         async with lock:
             pass
         with paused(valkey):
@@ -79,18 +81,20 @@ async def test_an_own_token_waits_for_its_late_answers(ours: Make, valkey: Local
         await lock.release()
 
 
-@in_loop
-async def test_two_loops_with_one_token(ours: Make, valkey: LocalNode) -> None:
+@async_test
+async def test_concurrent_extends_from_two_event_loops_both_apply(
+    compat_lock: LockFactory, valkey: LocalNode
+) -> None:
     """A write during another thread's pending request has the same effect as one after it."""
-    async with connected(valkey) as client:
-        lock = ours(client, "name", timeout=20, thread_local=False)
+    async with open_client(valkey) as client:
+        lock = compat_lock(client, "name", timeout=20, thread_local=False)
         await lock.acquire()
         await lock.extend(0)  # loads the script into the server
         results: list[object] = []
         with paused(valkey):
             first = asyncio.create_task(lock.do_extend(5, False))
             await asyncio.sleep(0.01)
-            thread = threading.Thread(target=lambda: results.append(asyncio.run(_extended(lock))))
+            thread = threading.Thread(target=lambda: results.append(asyncio.run(_extend(lock))))
             thread.start()
             await asyncio.sleep(0.05)
         assert await first
@@ -100,13 +104,15 @@ async def test_two_loops_with_one_token(ours: Make, valkey: LocalNode) -> None:
         await lock.release()
 
 
-async def _extended(lock: Any) -> object:
+async def _extend(lock: Any) -> object:
     return await lock.extend(5)
 
 
-def test_an_acquire_whose_event_loop_has_ended_leaves_no_key(ours: Make, valkey: LocalNode) -> None:
+def test_an_acquire_whose_event_loop_has_ended_leaves_no_key(
+    compat_lock: LockFactory, valkey: LocalNode
+) -> None:
     """The event loop ends during the acquire."""
-    lock = ours(redis.asyncio.Redis.from_url(valkey.url), "name")
+    lock = compat_lock(redis.asyncio.Redis.from_url(valkey.url), "name")
 
     async def begin() -> Any:
         await lock.locked()
@@ -118,6 +124,6 @@ def test_an_acquire_whose_event_loop_has_ended_leaves_no_key(ours: Make, valkey:
     acquiring = asyncio.run(begin())
     acquiring.close()
     redbolt.close()
-    eventually(gone(valkey), 5, "nothing is left")
+    eventually(key_is_gone(valkey), 5, "nothing is left")
     with pytest.raises(LockError):
         asyncio.run(lock.release())

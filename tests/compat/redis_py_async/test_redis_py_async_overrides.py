@@ -9,14 +9,14 @@ from redis.exceptions import LockNotOwnedError
 
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
-from tests.compat.redis_py.helpers import SPY
-from tests.compat.redis_py_async.helpers import connected, gone, in_loop
+from tests.compat.redis_py.helpers import SPY_SCRIPT
+from tests.compat.redis_py_async.helpers import async_test, key_is_gone, open_client
 from tests.support.clients import raw
 
 
-@in_loop
-async def test_overridden_steps(engine_kind: str, valkey: LocalNode) -> None:
-    class Named(redis_py.AsyncLock):
+@async_test
+async def test_overridden_do_methods_are_called(engine_kind: str, valkey: LocalNode) -> None:
+    class RecordingLock(redis_py.AsyncLock):
         calls: list[tuple[Any, ...]]
 
         async def do_acquire(self, token: bytes) -> bool:
@@ -35,36 +35,36 @@ async def test_overridden_steps(engine_kind: str, valkey: LocalNode) -> None:
             self.calls.append(("reacquire",))
             return True
 
-    async with connected(valkey) as client:
-        lock = Named(client, "name", timeout=3, engine=engine_kind)
+    async with open_client(valkey) as client:
+        lock = RecordingLock(client, "name", timeout=3, engine=engine_kind)
         assert await lock.acquire(token="t")
         assert raw(valkey, "GET", "own:name") == b"t"
-        assert gone(valkey)()
+        assert key_is_gone(valkey)()
         assert await lock.extend(2, True)
         assert await lock.reacquire()
         await lock.release()
     assert lock.calls == [("acquire", b"t"), ("extend", 2, True), ("reacquire",), ("release", b"t", b"t")]
     assert lock.local.token is None
-    assert gone(valkey, "own:name")()
+    assert key_is_gone(valkey, "own:name")()
 
 
-@pytest.mark.parametrize("answer", [1, 0])
-@in_loop
-async def test_scripts_of_a_subclass_run_by_the_client(
-    answer: int, engine_kind: str, valkey: LocalNode
+@pytest.mark.parametrize("reply", [1, 0])
+@async_test
+async def test_overridden_lua_scripts_are_run_by_the_client(
+    reply: int, engine_kind: str, valkey: LocalNode
 ) -> None:
     class Base(redis_py.AsyncLock):
         pass
 
-    class Scripted(Base):
-        LUA_RELEASE_SCRIPT = LUA_EXTEND_SCRIPT = LUA_REACQUIRE_SCRIPT = SPY % answer
+    class SpyScriptLock(Base):
+        LUA_RELEASE_SCRIPT = LUA_EXTEND_SCRIPT = LUA_REACQUIRE_SCRIPT = SPY_SCRIPT % reply
 
-    async with connected(valkey) as client:
-        Base(client, "name")  # its scripts are inherited
-        lock = Scripted(client, "name", timeout=9, engine=engine_kind)
+    async with open_client(valkey) as client:
+        Base(client, "name")  # the subclass inherits the scripts that this registers
+        lock = SpyScriptLock(client, "name", timeout=9, engine=engine_kind)
         assert await lock.acquire(token="t")
         for call in (lambda: lock.extend(1.5, replace_ttl=True), lock.reacquire, lock.release):
-            if answer:
+            if reply:
                 await call()
                 continue
             with pytest.raises(LockNotOwnedError) as caught:
@@ -78,19 +78,21 @@ async def test_scripts_of_a_subclass_run_by_the_client(
         assert raw(valkey, "LLEN", "spy") == len(seen)
 
 
-@in_loop
-async def test_registered_scripts_of_ones_own(engine_kind: str, valkey: LocalNode) -> None:
+@async_test
+async def test_custom_script_objects_are_called_with_redis_py_arguments(
+    engine_kind: str, valkey: LocalNode
+) -> None:
     calls: list[dict[str, Any]] = []
 
     async def script(**call: Any) -> int:
         calls.append(call)
         return 1
 
-    class Own(redis_py.AsyncLock):
+    class CustomScriptLock(redis_py.AsyncLock):
         lua_release = lua_extend = lua_reacquire = staticmethod(script)
 
-    async with connected(valkey) as client:
-        lock = Own(client, "name", timeout=9, engine=engine_kind)
+    async with open_client(valkey) as client:
+        lock = CustomScriptLock(client, "name", timeout=9, engine=engine_kind)
         await lock.acquire(token="t")
         await lock.extend(1)
         await lock.reacquire()

@@ -18,11 +18,11 @@ import redbolt
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.compat.redis_py_async.helpers import (
-    REFERENCE,
-    Make,
-    connected,
-    gone,
-    in_loop,
+    REDIS_PY_LOCK,
+    LockFactory,
+    async_test,
+    key_is_gone,
+    open_client,
 )
 from tests.support.clients import raw
 from tests.support.tls import Certificate, TlsProxy
@@ -61,14 +61,14 @@ class FakeLoop:
     ],
     ids=str,
 )
-@in_loop
-async def test_it_waits_as_redis_py_does(
-    options: dict[str, Any], ours: Make, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
+@async_test
+async def test_blocking_acquire_sleeps_and_times_out_like_redis_py(
+    options: dict[str, Any], compat_lock: LockFactory, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raw(valkey, "SET", "name", "taken")
-    told = []
-    async with connected(valkey) as client:
-        for make, module in ((REFERENCE, redis.asyncio.lock), (ours, redis_py._async_lock)):
+    outcomes = []
+    async with open_client(valkey) as client:
+        for make, module in ((REDIS_PY_LOCK, redis.asyncio.lock), (compat_lock, redis_py._async_lock)):
             for in_call in (False, True):
                 fake = FakeLoop()
                 call = {name: value for name, value in options.items() if in_call and name != "sleep"}
@@ -78,19 +78,21 @@ async def test_it_waits_as_redis_py_does(
                     patch.setattr(module, "asyncio", fake)
                     try:
                         result = await lock.acquire(**call)
-                    except RuntimeError as problem:
-                        result = str(problem)
-                told.append((result, fake.sleeps, fake.now))
-    assert told[2:] == told[:2]
+                    except RuntimeError as error:
+                        result = str(error)
+                outcomes.append((result, fake.sleeps, fake.now))
+    assert outcomes[2:] == outcomes[:2]
 
 
-# ---- together with redis-py's lock, and in its place ----
+# ---- interoperability with redis-py's lock ----
 
 
-@in_loop
-async def test_all_exclude_each_other(ours: Make, engine_kind: str, valkey: LocalNode) -> None:
-    async with connected(valkey) as client:
-        mine, reference = ours(client, "name", timeout=9), REFERENCE(client, "name", timeout=9)
+@async_test
+async def test_async_sync_and_redis_py_locks_exclude_each_other(
+    compat_lock: LockFactory, engine_kind: str, valkey: LocalNode
+) -> None:
+    async with open_client(valkey) as client:
+        mine, reference = compat_lock(client, "name", timeout=9), REDIS_PY_LOCK(client, "name", timeout=9)
         with redis.Redis.from_url(valkey.url) as blocking:
             other = redis_py.Lock(blocking, "name", engine=engine_kind)
             for holder, another in ((mine, reference), (reference, mine)):
@@ -109,11 +111,11 @@ async def test_all_exclude_each_other(ours: Make, engine_kind: str, valkey: Loca
                 assert await mine.locked()
 
 
-@pytest.mark.optional  # openssl
-@in_loop
-async def test_tls(valkey: LocalNode, tmp_path: Path) -> None:
+@pytest.mark.optional  # needs openssl
+@async_test
+async def test_async_compat_lock_works_over_tls(valkey: LocalNode, tmp_path: Path) -> None:
     with TlsProxy(valkey, Certificate(tmp_path)) as front:
-        async with connected(front.url, client_name="mine", protocol=3) as client:
+        async with open_client(front.url, client_name="mine", protocol=3) as client:
             locks = [redis_py.AsyncLock(client, "name", sleep=0.01) for _ in range(3)]
 
             async def cycle(lock: redis_py.AsyncLock) -> None:
@@ -122,19 +124,19 @@ async def test_tls(valkey: LocalNode, tmp_path: Path) -> None:
 
             await asyncio.gather(*map(cycle, locks))
         redbolt.close()
-    assert gone(valkey)()
+    assert key_is_gone(valkey)()
 
 
-def test_one_lock_in_one_loop_after_another(ours: Make, valkey: LocalNode) -> None:
+def test_lock_object_works_in_successive_event_loops(compat_lock: LockFactory, valkey: LocalNode) -> None:
     client = redis.asyncio.Redis.from_url(valkey.url)
-    lock = ours(client, "name")
+    lock = compat_lock(client, "name")
     for call, expected in ((lock.acquire, True), (lock.owned, True), (lock.release, None)):
         assert asyncio.run(call()) is expected
-    assert gone(valkey)()
+    assert key_is_gone(valkey)()
 
 
 @pytest.mark.parametrize(
-    "what",
+    "not_a_client",
     [
         "redis://localhost",
         redbolt.Node(),
@@ -143,11 +145,11 @@ def test_one_lock_in_one_loop_after_another(ours: Make, valkey: LocalNode) -> No
         valkey.Valkey(),
         redis.asyncio.ConnectionPool(),
     ],
-    ids=lambda what: type(what).__name__,
+    ids=lambda not_a_client: type(not_a_client).__name__,
 )
-def test_it_needs_a_client_for_asyncio(what: Any) -> None:
+def test_async_compat_lock_rejects_anything_but_an_asyncio_client(not_a_client: Any) -> None:
     with pytest.raises(TypeError, match=r"redis\.asyncio\.Redis"):
-        redis_py.AsyncLock(what, "name")
+        redis_py.AsyncLock(not_a_client, "name")
 
 
 def test_a_sync_compat_lock_rejects_an_asyncio_client() -> None:

@@ -1,4 +1,4 @@
-"""Lets one test, written for threads, use the locks of either library, for threads or for asyncio."""
+"""Lets one synchronous test use the locks of redis-py or valkey-py, with threads or with asyncio."""
 
 import asyncio
 import inspect
@@ -10,25 +10,26 @@ import redbolt.compat
 from redbolt.compat import redis_py
 from tests.support.clients import SLACK
 
-WAYS = ("compat", "install")
+MODES = ("compat", "install")
 
 
-class Blocking:
-    """A lock or a client whose methods return their results, even if these have to be awaited."""
+class SyncAdapter:
+    """Wraps a lock or a client, so that its async methods can be called synchronously."""
 
-    def __init__(self, inner, do):
-        vars(self).update(inner=inner, _do=do)
+    def __init__(self, inner, resolve):
+        vars(self).update(inner=inner, _resolve=resolve)
 
     def __getattr__(self, name):
         value = getattr(self.inner, name)
-        is_method = inspect.ismethod(value) or name.startswith(("lua_", "__aexit__"))  # a partial from 3.14
+        # `__aexit__` is a partial since Python 3.14.
+        is_method = inspect.ismethod(value) or name.startswith(("lua_", "__aexit__"))
         return partial(self._call, value) if is_method else value
 
     def __setattr__(self, name, value):
         setattr(self.inner, name, value)
 
     def _call(self, method, /, *arguments, **options):
-        result = self._do(method(*arguments, **options))
+        result = self._resolve(method(*arguments, **options))
         return self if result is self.inner else result
 
     def __enter__(self):
@@ -38,12 +39,15 @@ class Blocking:
         return self.__aexit__(*error) if hasattr(self.inner, "__aenter__") else self.inner.__exit__(*error)
 
 
-class Side:
-    """One library, one of its two APIs, and one way of switching. `ours` calls `install` when first used."""
+class Harness:
+    """Creates clients and locks for one library, one API (threads or asyncio) and one mode.
 
-    def __init__(self, api, way, library="redis"):
+    The mode says how redbolt is enabled. In "install" mode, `redbolt_lock` calls `install` on first use.
+    """
+
+    def __init__(self, api, mode, library="redis"):
         self.for_asyncio = api == "tasks"
-        self.way = way
+        self.mode = mode
         self.package = f"{library}.asyncio" if self.for_asyncio else library
         self.module = import_module(self.package)
         self.client_class = getattr(self.module, library.title())
@@ -52,10 +56,10 @@ class Side:
         self.loop = asyncio.new_event_loop()
         self._library = library
         self._clients = []
-        self._undo = None
+        self._uninstall = None
 
-    def do(self, value):
-        """The result of a call. An error that only the await raises gets the attribute ``awaited``."""
+    def resolve(self, value):
+        """Return a call's result, awaiting it if needed. An error from the await gets ``awaited=True``."""
         if not inspect.isawaitable(value) or hasattr(value, "register_script"):
             return value
 
@@ -75,40 +79,40 @@ class Side:
         return import_module(f"{self.package}.retry").Retry(backoff, count)
 
     def connect(self, node, kind=None, **options):
-        """A client, by default without retries. It is closed at the end."""
-        never = self.retry(import_module(f"{self._library}.backoff").NoBackoff(), 0)
-        options = {"retry": never, "socket_timeout": 5 * SLACK, **options}
-        return self.keep((kind or self.client_class).from_url(getattr(node, "url", node), **options))
+        """Create a client, by default without retries. It is closed at teardown."""
+        no_retry = self.retry(import_module(f"{self._library}.backoff").NoBackoff(), 0)
+        options = {"retry": no_retry, "socket_timeout": 5 * SLACK, **options}
+        return self.close_later((kind or self.client_class).from_url(getattr(node, "url", node), **options))
 
-    def keep(self, client):
+    def close_later(self, client):
         self._clients.append(client)
         return client
 
-    def theirs(self, client, *arguments, **options):
-        """The library's lock as it is."""
-        self.undo()
-        return Blocking(self.lock_module.Lock(client, *arguments, **options), self.do)
+    def library_lock(self, client, *arguments, **options):
+        """Create the library's own lock, with redbolt uninstalled."""
+        self.uninstall()
+        return SyncAdapter(self.lock_module.Lock(client, *arguments, **options), self.resolve)
 
-    def ours(self, client, *arguments, **options):
-        return Blocking(self.lock_class()(client, *arguments, **options), self.do)
+    def redbolt_lock(self, client, *arguments, **options):
+        return SyncAdapter(self.lock_class()(client, *arguments, **options), self.resolve)
 
     def lock_class(self):
-        if self.way == "compat":
+        if self.mode == "compat":
             return self.compat_class
-        self._undo = redbolt.compat.install()
+        self._uninstall = redbolt.compat.install()
         return self.lock_module.Lock
 
-    def undo(self):
-        if self._undo is not None:
-            self._undo()
+    def uninstall(self):
+        if self._uninstall is not None:
+            self._uninstall()
 
     def close(self):
-        self.undo()
+        self.uninstall()
         for client in self._clients:
-            self.do(client.aclose() if hasattr(client, "aclose") else client.close())
+            self.resolve(client.aclose() if hasattr(client, "aclose") else client.close())
             if hasattr(client, "connection_pool"):
-                self.do(client.connection_pool.disconnect())
-        self.do(redbolt.asyncio.close())
+                self.resolve(client.connection_pool.disconnect())
+        self.resolve(redbolt.asyncio.close())
         self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         self.loop.run_until_complete(self.loop.shutdown_default_executor())
         self.loop.close()

@@ -18,13 +18,13 @@ import valkey.asyncio
 import redbolt
 from redbolt.compat.redis_py import AsyncLock, Lock
 from redbolt.local import LocalNode
-from tests.compat.redis_py_async.helpers import in_loop
+from tests.compat.redis_py_async.helpers import async_test
 from tests.support.clients import raw
 
 LIBRARIES: dict[str, Any] = {"redis": redis, "valkey": valkey}
 CLIENTS: dict[str, Any] = {"redis": redis.Redis, "valkey": valkey.Valkey}
 ASYNC_CLIENTS: dict[str, Any] = {"redis": redis.asyncio.Redis, "valkey": valkey.asyncio.Valkey}
-LATER = {"socket_connect_timeout": 0.1}
+SENTINEL_OPTIONS = {"socket_connect_timeout": 0.1}
 
 
 @contextmanager
@@ -45,7 +45,7 @@ async def close(client: Any) -> None:
 
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_a_lock_on_a_pipeline_is_sent_with_the_other_commands(library: str, valkey: LocalNode) -> None:
-    answers = []
+    replies = []
     for lock_class in (None, Lock):
         with closing(CLIENTS[library].from_url(valkey.url)) as client:
             pipe = client.pipeline()
@@ -54,45 +54,45 @@ def test_a_lock_on_a_pipeline_is_sent_with_the_other_commands(library: str, valk
             pipe.incr("claims")
             lock.release()
             assert not client.exists("name")
-            answers.append(pipe.execute())
-    assert answers == [[True, 1, 1], [True, 2, 1]]
+            replies.append(pipe.execute())
+    assert replies == [[True, 1, 1], [True, 2, 1]]
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-@in_loop
+@async_test
 async def test_an_async_lock_on_a_pipeline_is_sent_with_the_other_commands(
     library: str, valkey: LocalNode
 ) -> None:
     """taskiq-redis uses the lock like this."""
-    answers = []
+    replies = []
     for lock_class in (None, AsyncLock):
         client = ASYNC_CLIENTS[library].from_url(valkey.url)
         pipe = client.pipeline()
         async with pipe.lock("name", timeout=5, lock_class=lock_class):
             await pipe.incr("claims")
-        answers.append(await pipe.execute())
+        replies.append(await pipe.execute())
         await close(client)
-    assert answers == [[True, 1, 1], [True, 2, 1]]
+    assert replies == [[True, 1, 1], [True, 2, 1]]
 
 
-def test_what_a_subclass_overrides_counts_there_too(valkey: LocalNode) -> None:
-    class Noting(Lock):
+def test_subclass_overrides_also_apply_on_a_pipeline(valkey: LocalNode) -> None:
+    class RecordingLock(Lock):
         LUA_RELEASE_SCRIPT = "return redis.call('del', KEYS[1]) + 41"
 
         def do_acquire(self, token: bytes) -> bool:
-            self.noted = True
+            self.was_called = True
             return super().do_acquire(token)
 
     with closing(redis.Redis.from_url(valkey.url)) as client:
         pipe = client.pipeline()
-        lock: Any = Noting(pipe, "name", 5, raise_on_release_error=False, engine="pure")
-        assert isinstance(lock, Noting)
+        lock: Any = RecordingLock(pipe, "name", 5, raise_on_release_error=False, engine="pure")
+        assert isinstance(lock, RecordingLock)
         with lock:
-            assert lock.noted
+            assert lock.was_called
         assert pipe.execute() == [True, 42]
         assert not lock.raise_on_release_error
-        with Noting(client, "name", 5) as usual:
-            assert usual.noted
+        with RecordingLock(client, "name", 5) as usual:
+            assert usual.was_called
             assert client.exists("name")
         assert redbolt.engine(usual).name in ("native", "pure")
 
@@ -103,17 +103,17 @@ def test_the_engine_choice_explains_why_a_pipeline_uses_redis_py() -> None:
     assert "Pipeline" in choice.reason
 
 
-class Prefixed(redis.Redis):
+class PrefixingClient(redis.Redis):
     """Adds a prefix to keys, like kombu's client with a ``global_keyprefix``."""
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
-        at = {"SET": 1, "GET": 1, "EVALSHA": 3}.get(args[0])
-        words = [f"tenant1:{word}" if number == at else word for number, word in enumerate(args)]
-        return super().execute_command(*words, **options)
+        key_index = {"SET": 1, "GET": 1, "EVALSHA": 3}.get(args[0])
+        arguments = [f"tenant1:{word}" if number == key_index else word for number, word in enumerate(args)]
+        return super().execute_command(*arguments, **options)
 
 
 def test_a_client_that_changes_keys_sends_them_itself(valkey: LocalNode) -> None:
-    with closing(Prefixed.from_url(valkey.url)) as client:
+    with closing(PrefixingClient.from_url(valkey.url)) as client:
         theirs, ours = client.lock("name", timeout=9), client.lock("name", timeout=9, lock_class=Lock)
         assert ours.acquire(blocking=False)
         assert raw(valkey, "EXISTS", "tenant1:name")
@@ -124,8 +124,8 @@ def test_a_client_that_changes_keys_sends_them_itself(valkey: LocalNode) -> None
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-def test_a_client_by_sentinels_finds_its_server_itself(library: str, valkey: LocalNode) -> None:
-    sentinel = LIBRARIES[library].sentinel.Sentinel([("127.0.0.1", 1)], sentinel_kwargs=LATER)
+def test_sentinel_client_with_custom_discovery_chooses_the_server(library: str, valkey: LocalNode) -> None:
+    sentinel = LIBRARIES[library].sentinel.Sentinel([("127.0.0.1", 1)], sentinel_kwargs=SENTINEL_OPTIONS)
     sentinel.discover_master = lambda name: (valkey.host, valkey.port)
     with closing(sentinel.master_for("any")) as client:
         with client.lock("name", timeout=5, lock_class=Lock) as lock:
@@ -133,21 +133,21 @@ def test_a_client_by_sentinels_finds_its_server_itself(library: str, valkey: Loc
         assert not raw(valkey, "EXISTS", "name")
 
 
-@in_loop
-async def test_a_client_by_sentinels_finds_its_server_itself_for_tasks(valkey: LocalNode) -> None:
+@async_test
+async def test_async_sentinel_client_with_custom_discovery_chooses_the_server(valkey: LocalNode) -> None:
     sentinel: Any = redis.asyncio.Sentinel([("127.0.0.1", 1)])
 
-    async def there(name: str) -> tuple[str, int]:
+    async def discover_master(name: str) -> tuple[str, int]:
         return valkey.host, valkey.port
 
-    sentinel.discover_master = there
+    sentinel.discover_master = discover_master
     client: Any = sentinel.master_for("any")
     async with client.lock("name", timeout=5, lock_class=AsyncLock) as lock:
         assert raw(valkey, "GET", "name") == lock.local.token
     await close(client)
 
 
-def test_a_cluster_client_without_servers_is_left_to_its_own_lock() -> None:
+def test_cluster_client_without_servers_falls_back_to_the_library_lock() -> None:
     class OwnScripts(Lock):
         """A class keeps the scripts of its first client, so these fake ones must not reach `Lock`."""
 
@@ -165,7 +165,7 @@ def test_a_lock_works_with_a_mocked_client() -> None:
     assert client.set.call_args.args[0] == "name"
 
 
-class Recorded(redis.Connection):
+class FakeConnection(redis.Connection):
     """A connection without a server, like those of fakeredis."""
 
     def connect(self, *args: Any, **options: Any) -> None: ...
@@ -180,8 +180,8 @@ class Recorded(redis.Connection):
         return False
 
 
-def test_a_client_without_a_server_answers_itself() -> None:
-    client = redis.Redis(connection_pool=redis.ConnectionPool(connection_class=Recorded))
+def test_lock_works_with_a_fake_connection_class() -> None:
+    client = redis.Redis(connection_pool=redis.ConnectionPool(connection_class=FakeConnection))
     with client.lock("name", timeout=5, lock_class=Lock) as lock:
         assert lock.local.token
 
@@ -196,11 +196,11 @@ def test_a_lock_patched_into_redis_py_accepts_a_pipeline(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("spec", [None, redis.Redis], ids=["any", "spec"])
 def test_a_mock_leaves_no_script_behind_for_real_clients(valkey, spec):
-    class Ours(Lock):
+    class LockSubclass(Lock):
         pass
 
-    with Ours(mock.MagicMock(spec=spec), "name"):
+    with LockSubclass(mock.MagicMock(spec=spec), "name"):
         pass
-    with closing(Prefixed.from_url(valkey.url)) as client, Ours(client, "name", timeout=50):
+    with closing(PrefixingClient.from_url(valkey.url)) as client, LockSubclass(client, "name", timeout=50):
         assert raw(valkey, "EXISTS", "tenant1:name")
     assert not raw(valkey, "EXISTS", "tenant1:name")

@@ -1,9 +1,9 @@
-"""The differences from the library's lock that are wanted, each under its sentence of docs/compat.md."""
+"""The intended differences from the library's lock, each keyed by its sentence in docs/compat.md."""
 
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.compat.differential.faults import UNANSWERED
+from tests.compat.differential.faults import LOST_REPLY_FAULTS
 from tests.compat.differential.runs import Case, is_outage
 
 
@@ -29,7 +29,7 @@ def _is_token_in_doubt(case, theirs, ours):
 
 
 def _is_released_by_first_try(case, theirs, ours):
-    was_deleted = case.fault in UNANSWERED and case.key == "untouched"
+    was_deleted = case.fault in LOST_REPLY_FAULTS and case.key == "untouched"
     is_false_error = was_deleted and theirs.result == "LockNotOwnedError"
     return case.call == "release" and is_false_error and ours == theirs._replace(result=None)
 
@@ -55,11 +55,11 @@ def _healthy_result(case):
     return None if case.call == "release" else True
 
 
-def _has_given_up(case, theirs, ours):
-    return case.outlasts_limit and ours == theirs._replace(result="TimeoutError") != theirs
+def _has_timed_out(case, theirs, ours):
+    return case.exceeds_default_timeout and ours == theirs._replace(result="TimeoutError") != theirs
 
 
-WANTED = {
+INTENDED_DIFFERENCES = {
     "An acquire that gets no answer, or is cancelled, is undone": Difference(
         _is_undone, Case("from_url", "no_retry", "reset_reply", "acquire")
     ),
@@ -79,11 +79,15 @@ WANTED = {
         _has_reconnected, Case("from_url", "no_retry", "reset", "owned", library="valkey", api="tasks")
     ),
     "Without a `socket_timeout`, the first try ends after 60 seconds": Difference(
-        _has_given_up, Case("from_url", "no_timeout", "stall", "owned", outlasts_limit=True)
+        _has_timed_out, Case("from_url", "no_timeout", "stall", "owned", exceeds_default_timeout=True)
     ),
 }
 
 
 def differences(case, theirs, ours):
     """The sentences that explain why two records differ."""
-    return [sentence for sentence, wanted in WANTED.items() if wanted.applies(case, theirs, ours)]
+    return [
+        sentence
+        for sentence, difference in INTENDED_DIFFERENCES.items()
+        if difference.applies(case, theirs, ours)
+    ]

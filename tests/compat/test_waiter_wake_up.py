@@ -1,4 +1,4 @@
-"""A waiter wakes when the key is released. The pauses here are far longer than a test."""
+"""A waiter wakes up when the key is released. The polling intervals here are far longer than a test."""
 
 import asyncio
 import time
@@ -9,16 +9,16 @@ import pytest
 
 import redbolt
 from redbolt.compat.redis_py import _waiting
-from tests.compat.sides import Side
-from tests.compat.test_client_shapes import cluster, cluster_client  # noqa: F401
+from tests.compat.harness import Harness
+from tests.compat.test_client_types import cluster, cluster_client  # noqa: F401
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
 
-LONG = 40
+LONG_SLEEP = 40
 
 
 def waiters():
-    return [waiter for line in list(_waiting._wait_queues.values()) for waiter in line]
+    return [waiter for queue in list(_waiting._wait_queues.values()) for waiter in queue]
 
 
 def is_listening(count=1):
@@ -30,9 +30,9 @@ def is_listening(count=1):
 @pytest.mark.parametrize(
     "end", [("DEL", "name"), ("PEXPIRE", "name", 20), ("FLUSHALL",)], ids=lambda end: end[0]
 )
-def test_the_pause_ends_with_the_key(side, valkey, background, end):
+def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, background, end):
     raw(valkey, "SET", "name", "taken")
-    lock = side.ours(side.connect(valkey), "name", 50, sleep=LONG, thread_local=False)
+    lock = harness.redbolt_lock(harness.connect(valkey), "name", 50, sleep=LONG_SLEEP, thread_local=False)
     waiting = background.submit(lock.acquire)
     eventually(is_listening)
     raw(valkey, *end)
@@ -41,11 +41,13 @@ def test_the_pause_ends_with_the_key(side, valkey, background, end):
     lock.release()
 
 
-def test_the_pause_ends_in_a_cluster(cluster, side, background):  # noqa: F811
-    other = Side("threads", "compat")
-    holder = other.theirs(cluster_client(other, cluster), "busy", 50)
+def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):  # noqa: F811
+    other = Harness("threads", "compat")
+    holder = other.library_lock(cluster_client(other, cluster), "busy", 50)
     assert holder.acquire()
-    lock = side.ours(cluster_client(side, cluster), "busy", 50, sleep=LONG, thread_local=False)
+    lock = harness.redbolt_lock(
+        cluster_client(harness, cluster), "busy", 50, sleep=LONG_SLEEP, thread_local=False
+    )
     waiting = background.submit(lock.acquire)
     eventually(is_listening)
     holder.release()
@@ -55,17 +57,17 @@ def test_the_pause_ends_in_a_cluster(cluster, side, background):  # noqa: F811
 
 
 @pytest.mark.every_case
-def test_one_waiter_of_a_process_is_woken_for_each_release(side, valkey):
-    """A late report may cost a second attempt. If all were woken, six waiters would make 21."""
+def test_one_waiter_of_a_process_is_woken_for_each_release(harness, valkey):
+    """A late notification may cost a second attempt. Waking all six waiters would cost 21 attempts."""
     raw(valkey, "SET", "name", "taken")
-    client, lock_class, count = side.connect(valkey), side.lock_class(), 6
+    client, lock_class, count = harness.connect(valkey), harness.lock_class(), 6
 
     def in_thread(number):
-        with lock_class(client, "name", 50, LONG):
+        with lock_class(client, "name", 50, LONG_SLEEP):
             pass
 
     async def in_task():
-        async with lock_class(client, "name", 50, LONG):
+        async with lock_class(client, "name", 50, LONG_SLEEP):
             pass
 
     async def in_tasks():
@@ -73,8 +75,8 @@ def test_one_waiter_of_a_process_is_woken_for_each_release(side, valkey):
 
     with ThreadPoolExecutor(count) as pool:
         runs = (
-            [pool.submit(side.do, in_tasks())]
-            if side.for_asyncio
+            [pool.submit(harness.resolve, in_tasks())]
+            if harness.for_asyncio
             else [pool.submit(in_thread, n) for n in range(count)]
         )
         eventually(lambda: is_listening(count))
@@ -85,12 +87,14 @@ def test_one_waiter_of_a_process_is_woken_for_each_release(side, valkey):
     assert raw(valkey, "INFO", "commandstats")["cmdstat_set"]["calls"] - before <= 2 * count
 
 
-def test_without_the_right_to_track_it_polls_in_silence(side, valkey, background, caplog, request):
+def test_waiter_without_tracking_permission_polls_and_logs_nothing(
+    harness, valkey, background, caplog, request
+):
     raw(valkey, "ACL", "SETUSER", "app", "reset", "on", ">pw", "~*", "+@all", "-client|tracking")
     request.addfinalizer(lambda: raw(valkey, "ACL", "DELUSER", "app"))
     raw(valkey, "SET", "name", "taken")
-    client = side.connect(valkey, username="app", password="pw")
-    lock = side.ours(client, "name", 50, sleep=0.02, blocking_timeout=20, thread_local=False)
+    client = harness.connect(valkey, username="app", password="pw")
+    lock = harness.redbolt_lock(client, "name", 50, sleep=0.02, blocking_timeout=20, thread_local=False)
     waiting = background.submit(lock.acquire)
     eventually(lambda: waiters() and waiters()[0]._must_poll)
     raw(valkey, "DEL", "name")
@@ -98,49 +102,51 @@ def test_without_the_right_to_track_it_polls_in_silence(side, valkey, background
     assert caplog.messages == []
 
 
-def test_a_patched_sleep_is_called(side, valkey):
+def test_a_patched_sleep_is_called(harness, valkey):
     raw(valkey, "SET", "name", "taken")
-    lock = side.ours(side.connect(valkey), "name", 50, sleep=LONG)
-    target = "asyncio.sleep" if side.for_asyncio else "time.sleep"
+    lock = harness.redbolt_lock(harness.connect(valkey), "name", 50, sleep=LONG_SLEEP)
+    target = "asyncio.sleep" if harness.for_asyncio else "time.sleep"
     with mock.patch(target, side_effect=lambda seconds: raw(valkey, "DEL", "name")) as sleep:
         assert lock.acquire()
-    sleep.assert_called_once_with(LONG)
+    sleep.assert_called_once_with(LONG_SLEEP)
 
 
-def test_it_polls_under_a_patched_clock(side, valkey, monkeypatch):
+def test_waiter_polls_if_the_clock_is_patched(harness, valkey, monkeypatch):
     raw(valkey, "SET", "name", "taken", "PX", 100)
     real = time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: real())
     with Monitor(valkey) as monitor:
-        assert side.ours(side.connect(valkey), "name", 50, sleep=0.01).acquire()
+        assert harness.redbolt_lock(harness.connect(valkey), "name", 50, sleep=0.01).acquire()
         assert "PTTL" not in str(monitor.seen())
 
 
-def test_a_subclass_with_its_own_key_does_not_spin(side, valkey):
+def test_a_subclass_with_its_own_key_does_not_spin(harness, valkey):
     tries = []
 
-    class Own(side.lock_class()):
+    class CustomKeyLock(harness.lock_class()):
         def do_acquire(self, token):
             tries.append(token)
-            return asyncio.sleep(0, False) if side.for_asyncio else False
+            return asyncio.sleep(0, False) if harness.for_asyncio else False
 
-    assert not side.do(Own(side.connect(valkey), "name", sleep=0.05).acquire(blocking_timeout=0.12))
+    assert not harness.resolve(
+        CustomKeyLock(harness.connect(valkey), "name", sleep=0.05).acquire(blocking_timeout=0.12)
+    )
     assert len(tries) <= 3
 
 
 @pytest.mark.parametrize("api", ["tasks"])
-def test_a_cancelled_waiter_leaves_its_place_to_the_next(side, valkey):
+def test_next_waiter_is_woken_if_the_first_is_cancelled(harness, valkey):
     raw(valkey, "SET", "name", "taken")
-    client, lock_class = side.connect(valkey), side.lock_class()
+    client, lock_class = harness.connect(valkey), harness.lock_class()
 
     async def main():
         tasks = []
         for count in (1, 2):
-            tasks.append(asyncio.create_task(lock_class(client, "name", 50, LONG).acquire()))
+            tasks.append(asyncio.create_task(lock_class(client, "name", 50, LONG_SLEEP).acquire()))
             await asyncio.to_thread(eventually, lambda count=count: is_listening(count))
         tasks[0].cancel()
         raw(valkey, "DEL", "name")
         assert await asyncio.wait_for(tasks[1], 10)
 
-    side.do(main())
+    harness.resolve(main())
     redbolt.close()
