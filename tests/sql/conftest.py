@@ -8,16 +8,17 @@ from tests.support.proxy import FaultProxy
 
 
 @pytest.fixture(autouse=True)
-def _no_sweep_by_chance(monkeypatch):
-    """A sweep of old rows has a session and a statement of its own, which would upset tests that count these.
-    The conformance suite and the history keep the sweeps.
+def _disable_random_sweeps(monkeypatch):
+    """Disable the sweep of old rows, whose session and statement would disturb tests that count them.
+
+    The conformance suite and the history tests keep the sweeps.
     """
     monkeypatch.setattr(row, "_SWEEP_EVERY", 1 << 63)
 
 
 @pytest.fixture(params=[pytest.param(name, marks=pytest.mark.optional) for name in ("postgresql", "mariadb")])
 def database(request):
-    """Each server in turn, without any table."""
+    """Each database server, with the tables dropped."""
     server = request.getfixturevalue(request.param)
     server.end_sessions()
     server.admin("DROP TABLE IF EXISTS redbolt_locks, stock")
@@ -26,6 +27,6 @@ def database(request):
 
 @pytest.fixture
 def proxy(database):
-    with FaultProxy(("127.0.0.1", database.port)) as made:
-        made.url = database.url_of(port=made.port)
-        yield made
+    with FaultProxy(("127.0.0.1", database.port)) as proxy:
+        proxy.url = database.url_of(port=proxy.port)
+        yield proxy

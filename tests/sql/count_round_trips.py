@@ -1,6 +1,6 @@
-"""Prints the round trips of locks after pauses. Arguments: the kind of database, its port and its CA.
+"""Prints the round trips of locks after idle periods. Arguments: the database kind, its port and its CA.
 
-It is a program, since Django can be set up only once in a process.
+This is a separate program, since Django can be set up only once per process.
 """
 
 import json
@@ -15,15 +15,15 @@ from django.db import connection
 import redbolt.asyncio.sql
 import redbolt.sql
 from redbolt._base.clock import set_offset_ns
-from tests.sql.logins import WAIT, engine_for
-from tests.sql.pauses import rest
+from tests.sql.helpers import TIMEOUT, engine_for
+from tests.sql.idle_time import stay_idle
 from tests.support.actors import Actor
 from tests.support.clients import eventually
 from tests.support.owners import TaskOwner, ThreadOwner
 from tests.support.round_trips import Network
 
 KIND, PORT, CA = sys.argv[1:]
-WAYS = {"threads": (ThreadOwner, redbolt.sql.Lock), "tasks": (TaskOwner, redbolt.asyncio.sql.Lock)}
+APIS = {"threads": (ThreadOwner, redbolt.sql.Lock), "tasks": (TaskOwner, redbolt.asyncio.sql.Lock)}
 steps = []
 
 
@@ -32,26 +32,26 @@ def clock(seconds):
     set_offset_ns(int(sum(steps) * 1e9))
 
 
-def logins_at(port):
+def database_arguments(port):
     option, driver = ("ssl_ca", "pymysql") if KIND == "mysql" else ("sslrootcert", "psycopg")
     url = f"{KIND}://shop:secret@127.0.0.1:{port}/shop?{option}={CA}"
 
     pymysql.install_as_MySQLdb()
-    place = {"ENGINE": f"django.db.backends.{KIND}", "HOST": "127.0.0.1", "PORT": port, "NAME": "shop"}
-    login = {"USER": "shop", "PASSWORD": "secret", "OPTIONS": {option: CA}}
-    settings.configure(DATABASES={"default": place | login})
+    address = {"ENGINE": f"django.db.backends.{KIND}", "HOST": "127.0.0.1", "PORT": port, "NAME": "shop"}
+    credentials = {"USER": "shop", "PASSWORD": "secret", "OPTIONS": {option: CA}}
+    settings.configure(DATABASES={"default": address | credentials})
     django.setup()
     return {"URL": url, "Django": connection, "SQLAlchemy": engine_for(url, driver)}
 
 
 def cycle(network, actor, lock, seconds):
-    """The round trips of an acquire, and of a release so much later. The lease is renewed in between."""
+    """Count the round trips of an acquire, and of a release ``seconds`` later, with a renewal in between."""
     with network.counting() as acquire:
         assert actor.do(lock.acquire)
 
     clock(seconds)
     lock._session_backend.database._wake.set()
-    eventually(lambda: actor.do(lock.left) > 100, WAIT, "it is renewed")
+    eventually(lambda: actor.do(lock.left) > 100, TIMEOUT, "it is renewed")
     with network.counting() as release:
         actor.do(lock.release)
     return acquire.round_trips + release.round_trips
@@ -59,18 +59,18 @@ def cycle(network, actor, lock, seconds):
 
 def main(network):
     counts = {}
-    logins = logins_at(network.port_for("127.0.0.1", int(PORT)))
-    for login, way in product(logins, WAYS):
-        new_owner, new_lock = WAYS[way]
+    databases = database_arguments(network.port_for("127.0.0.1", int(PORT)))
+    for source, api in product(databases, APIS):
+        new_owner, new_lock = APIS[api]
         with new_owner() as owner:
             actor = Actor(owner)
-            lock = new_lock(logins[login], "job", 120, blocking_timeout=WAIT)
+            lock = new_lock(databases[source], "job", 120, blocking_timeout=TIMEOUT)
             assert actor.do(lock.acquire)
             actor.do(lock.release)
             for seconds in (3, 50):
-                rest(lock, clock, seconds)
-                lock = new_lock(logins[login], "job", 120, blocking_timeout=WAIT)
-                counts[f"{login}, {way}, {seconds} s"] = cycle(network, actor, lock, seconds)
+                stay_idle(lock, clock, seconds)
+                lock = new_lock(databases[source], "job", 120, blocking_timeout=TIMEOUT)
+                counts[f"{source}, {api}, {seconds} s"] = cycle(network, actor, lock, seconds)
         redbolt.close()
     print(json.dumps(counts))
 

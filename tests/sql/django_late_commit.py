@@ -9,7 +9,7 @@ from django_stock import Article, article_table
 
 import redbolt.sql
 
-LIMIT = 60
+TIMEOUT = 60
 view_has_returned = Future()
 may_commit = Future()
 
@@ -26,7 +26,7 @@ def buy_and_commit_late():
 
     def commit_late():
         view_has_returned.set_result(None)
-        may_commit.result(LIMIT)
+        may_commit.result(TIMEOUT)
         commit()
 
     with patch.object(connection, "commit", commit_late):
@@ -36,12 +36,12 @@ def buy_and_commit_late():
 with article_table(), ThreadPoolExecutor(2) as buyers:
     Article.objects.create(name="chair", left=1)
     first = buyers.submit(buy_and_commit_late)
-    view_has_returned.result(LIMIT)
+    view_has_returned.result(TIMEOUT)
 
-    rival = redbolt.sql.Lock(connection, "lock:article:chair")
-    if rival.acquire(blocking_timeout=0.3):
+    contender = redbolt.sql.Lock(connection, "lock:article:chair")
+    if contender.acquire(blocking_timeout=0.3):
         print("a rival has entered")
-        rival.release()
+        contender.release()
     second = buyers.submit(buy)
     may_commit.set_result(None)
 

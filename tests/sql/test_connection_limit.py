@@ -1,4 +1,4 @@
-"""At a limit of connections, a process goes on with the one that it has."""
+"""At the server's connection limit, a process keeps working with the one connection that it has."""
 
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -33,7 +33,7 @@ def database(request, small_server):
 
 
 @contextmanager
-def full(database):
+def exhaust_connections(database):
     """Take all connections that are left."""
     with ExitStack() as others:
         with suppress(psycopg.OperationalError, pymysql.OperationalError):
@@ -42,7 +42,7 @@ def full(database):
         yield
 
 
-def test_a_lease_is_renewed_on_the_connection_for_calls(database, clock):
+def test_renewal_uses_the_call_connection_at_the_connection_limit(database, clock):
     with Lock(database.url, "job", 600) as lock, closing(database.connect(autocommit=True)) as observer:
 
         def expires():
@@ -51,30 +51,33 @@ def test_a_lease_is_renewed_on_the_connection_for_calls(database, clock):
             return cursor.fetchone()[0]
 
         before = expires()
-        with full(database):
+        with exhaust_connections(database):
             clock(201)
             eventually(lambda: expires() > before, 20, "the lease is renewed")
             assert lock.owned()
 
 
 @pytest.mark.parametrize("library", ["threads", "gevent", "eventlet"])
-@pytest.mark.parametrize("left", ["calls", "renewals"])
-def test_calls_releases_and_renewals_share_one_connection(database, library, left):
+@pytest.mark.parametrize("surviving", ["calls", "renewals"])
+def test_calls_releases_and_renewals_share_one_connection(database, library, surviving):
     with program(
-        "sql_connection_limit", "share", url=database.url, library=library, needs_both=left != "calls"
+        "sql_connection_limit", "share", url=database.url, library=library, needs_both=surviving != "calls"
     ) as child:
-        for_calls = int(child.stdout.readline() or finish(child))
-        if left == "renewals":
+        call_session = int(child.stdout.readline() or finish(child))
+        if surviving == "renewals":
             end = "SELECT pg_terminate_backend(%s)" if database.kind == "postgresql" else "KILL %s"
-            database.admin(end, for_calls)
-            eventually(lambda: for_calls not in database.sessions(), 20)
+            database.admin(end, call_session)
+            eventually(lambda: call_session not in database.sessions(), 20)
 
-        with full(database):
+        with exhaust_connections(database):
             send_line(child)
             finish(child, 60)
 
 
 def test_without_a_connection_the_error_names_the_limit(database):
     lock = Lock(database.url, "other job", blocking=False)
-    with full(database), pytest.raises(redbolt.NodesUnavailable, match="raise max_connections"):
+    with (
+        exhaust_connections(database),
+        pytest.raises(redbolt.NodesUnavailable, match="raise max_connections"),
+    ):
         lock.acquire()

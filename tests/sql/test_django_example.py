@@ -30,7 +30,7 @@ def run(url, *command, has_atomic_requests):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("has_atomic_requests", [False, True], ids=["autocommit", "ATOMIC_REQUESTS"])
-def test_it_sells_exactly_with_a_stopped_holder(database, has_atomic_requests):
+def test_example_does_not_oversell_if_a_holder_is_paused(database, has_atomic_requests):
     stopped, totals = run(database.url, EXAMPLE, has_atomic_requests=has_atomic_requests).stdout.splitlines()
 
     sold, left = map(int, re.findall(r"(-?\d+) (?:sold|left)", totals))
@@ -60,7 +60,7 @@ def may_create_databases(database):
 
 
 @pytest.mark.usefixtures("may_create_databases")
-def test_its_test_case_sells_one_article_twice_in_the_test_database(database):
+def test_example_tests_pass_and_use_only_the_test_database(database):
     report = run(database.url, EXAMPLE, "test", has_atomic_requests=True).stderr
 
     assert re.search(r"Ran 2 tests in \S+\n\nOK\n", report), report

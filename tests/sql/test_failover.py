@@ -15,30 +15,30 @@ from tests.support.middlebox import Middlebox
 
 pytestmark = pytest.mark.optional
 
-LEASE = 300  # seconds: no renewal comes unless the test moves the clock
+TTL = 300  # seconds: no renewal comes unless the test moves the clock
 
 
 @pytest.fixture
 def standby():
     with PostgreSQL() as primary:
         assert not Lock(primary.url, "job").locked()  # creates the table
-        with Standby(primary) as made:
-            yield made
+        with Standby(primary) as standby:
+            yield standby
 
 
-def url_of_both(standby):
+def multi_host_url(standby):
     hosts = ",".join(f"127.0.0.1:{server.port}" for server in (standby, standby.primary))
     return f"postgresql://shop:secret@{hosts}/shop?target_session_attrs=read-write"
 
 
-def each_type(api, url, prefix):
-    """A lock of each type, by the name that a rival has to take.
+def locks_of_each_type(api, url, prefix):
+    """Return a lock of each type, keyed by the name that a contender has to acquire.
 
-    Each has a connection of its own, so that each release is the first call to meet the crash.
+    Each lock has its own connection, so that each release is the first call to notice the crash.
     """
 
     def new(lock_class, name):
-        return lock_class(f"{url}&application_name={name}", name, LEASE)
+        return lock_class(f"{url}&application_name={name}", name, TTL)
 
     plain, reentrant, member = (f"{prefix}-{kind}" for kind in ("plain", "reentrant", "member"))
     return {
@@ -48,34 +48,34 @@ def each_type(api, url, prefix):
     }
 
 
-def errors_of_blocks(url, meanwhile):
-    """Call ``meanwhile(names)`` inside a block of each type, of a thread and of a task.
+def collect_exit_errors(url, action):
+    """Call ``action(names)`` while holding a sync and an async lock of each type.
 
-    Returns what the end of each block has raised, or None, by name.
+    Returns the error that each lock's exit raised, or None, by lock name.
     """
-    of_thread = each_type(redbolt.sql, url, "thread")
-    of_task = each_type(redbolt.asyncio.sql, url, "task")
-    errors = dict.fromkeys([*of_thread, *of_task])
+    sync_locks = locks_of_each_type(redbolt.sql, url, "thread")
+    async_locks = locks_of_each_type(redbolt.asyncio.sql, url, "task")
+    errors = dict.fromkeys([*sync_locks, *async_locks])
 
     def in_thread(names):
         if not names:
-            return asyncio.run(in_task(list(of_task)))
+            return asyncio.run(in_task(list(async_locks)))
         try:
-            with of_thread[names[0]]:
+            with sync_locks[names[0]]:
                 in_thread(names[1:])
         except (LockLost, ReleaseUnconfirmed) as error:
             errors[names[0]] = error
 
     async def in_task(names):
         if not names:
-            return await asyncio.to_thread(meanwhile, list(errors))
+            return await asyncio.to_thread(action, list(errors))
         try:
-            async with of_task[names[0]]:
+            async with async_locks[names[0]]:
                 await in_task(names[1:])
         except (LockLost, ReleaseUnconfirmed) as error:
             errors[names[0]] = error
 
-    in_thread(list(of_thread))
+    in_thread(list(sync_locks))
     return errors
 
 
@@ -95,31 +95,32 @@ def test_a_standby_is_refused_until_it_is_promoted(standby):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("rivals_stay", [True, False], ids=["rivals stay", "rivals have left"])
-def test_a_block_reports_a_lease_that_the_promoted_standby_never_received(standby, rivals_stay):
-    url = url_of_both(standby)
-    rivals = []
+@pytest.mark.parametrize("contenders_stay", [True, False], ids=["rivals stay", "rivals have left"])
+def test_exit_raises_if_the_promoted_standby_never_received_the_lease(standby, contenders_stay):
+    url = multi_host_url(standby)
+    contenders = []
     standby.fall_behind()
 
     def fail_over(names):
         standby.take_over()
         for name in names:
-            rival = Lock(standby.url, name, LEASE)  # another URL, so the holders keep their dead connections
-            assert rival.acquire(blocking_timeout=10)
-            if rivals_stay:
-                rivals.append(rival)
+            # Another URL, so the holders keep their dead connections.
+            contender = Lock(standby.url, name, TTL)
+            assert contender.acquire(blocking_timeout=10)
+            if contenders_stay:
+                contenders.append(contender)
             else:
-                rival.release()
+                contender.release()
 
-    errors = errors_of_blocks(url, fail_over)
+    errors = collect_exit_errors(url, fail_over)
 
     assert [name for name, error in errors.items() if error is None] == []
-    assert all(rival.locked() for rival in rivals)
+    assert all(contender.locked() for contender in contenders)
 
 
 @pytest.mark.gate
 def test_a_lease_survives_a_failover_with_synchronous_replication(standby, clock):
-    url = url_of_both(standby)
+    url = multi_host_url(standby)
     standby.become_synchronous()
 
     def expiry_times():
@@ -130,10 +131,10 @@ def test_a_lease_survives_a_failover_with_synchronous_replication(standby, clock
         assert [name for name in names if Lock(standby.url, name).acquire(blocking=False)] == []
 
         before = expiry_times()
-        clock(LEASE / 3 + 1)
+        clock(TTL / 3 + 1)
         eventually(lambda: all(end > before[name] for name, end in expiry_times().items()), 20, "renewals")
 
-    errors = errors_of_blocks(url, fail_over)
+    errors = collect_exit_errors(url, fail_over)
 
     assert set(errors.values()) == {None}
     assert [name for name in errors if Lock(url, name).locked()] == []
@@ -149,9 +150,9 @@ def test_lease_is_renewed_on_open_connection_when_new_connections_reach_a_standb
         standby.catch_up()
         box.target = SimpleNamespace(host="127.0.0.1", port=standby.port)
         before = expiry_times()
-        clock(LEASE / 3 + 1)
+        clock(TTL / 3 + 1)
         eventually(lambda: all(end > before[name] for name, end in expiry_times().items()), 10, "renewals")
 
     with Middlebox(SimpleNamespace(host="127.0.0.1", port=standby.primary.port)) as box:
         url = f"postgresql://shop:secret@127.0.0.1:{box.port}/shop?sslmode=disable"
-        assert set(errors_of_blocks(url, redirect).values()) == {None}
+        assert set(collect_exit_errors(url, redirect).values()) == {None}

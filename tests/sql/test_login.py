@@ -14,28 +14,30 @@ import pytest
 import redbolt.asyncio.sql
 from redbolt import SetupError
 from redbolt.sql import Lock
-from tests.sql.logins import WAIT, engine_for, listen, run_at_login, use
+from tests.sql.helpers import TIMEOUT, engine_for, execute_on_connect, listen, lock_once
 from tests.support.databases import PgBouncer
 
 ON_POSTGRESQL = [("postgresql", driver) for driver in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
 ON_MYSQL = [("mariadb", driver) for driver in ("pymysql", "aiomysql", "mysqldb")]
 
 
-def on(pairs, names=("database", "driver")):
+def parametrize_database(pairs, names=("database", "driver")):
     cases = [pytest.param(*pair, marks=pytest.mark.optional) for pair in pairs]
     return pytest.mark.parametrize(names, cases, indirect=["database"])
 
 
-def everything_in(error):
-    """All that a report of an error may show, also of those that a traceback leaves out."""
+def full_error_text(error):
+    """Return all text that an error report may show, including suppressed chained exceptions."""
     if error is None:
         return ""
-    return f"{error} {error!r} {everything_in(error.__cause__)} {everything_in(error.__context__)}"
+    return f"{error} {error!r} {full_error_text(error.__cause__)} {full_error_text(error.__context__)}"
 
 
 @pytest.fixture
-def visitor(database):
-    """Returns a function that gives the user ``visitor`` a password. It has the rights of ``shop``."""
+def set_visitor_password(database):
+    """Create the user ``set_visitor_password`` with the permissions of ``shop``, and yield a
+    password setter.
+    """
     is_mysql = database.kind == "mysql"
     database.admin("CREATE USER visitor" if is_mysql else "CREATE USER visitor IN ROLE shop")
     if is_mysql:
@@ -49,19 +51,19 @@ def visitor(database):
     database.admin("DROP USER visitor")
 
 
-# ---- engines ----
+# ---- SQLAlchemy engines ----
 
 
 @pytest.mark.gate
-@on(ON_POSTGRESQL)
-def test_the_role_and_schema_of_a_hook_count(database, driver, visitor):
-    visitor("secret")
+@parametrize_database(ON_POSTGRESQL)
+def test_lock_uses_the_role_and_schema_set_by_a_connect_hook(database, driver, set_visitor_password):
+    set_visitor_password("secret")
     database.admin("CREATE SCHEMA hooked AUTHORIZATION shop")
     engine = engine_for(database.url_of("visitor:secret"), driver)
-    run_at_login(engine, "SET ROLE shop", "SET search_path TO hooked")
+    execute_on_connect(engine, "SET ROLE shop", "SET search_path TO hooked")
 
     try:
-        use(engine)
+        lock_once(engine)
         tables = database.admin(
             "SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'redbolt_locks'"
         )
@@ -70,35 +72,35 @@ def test_the_role_and_schema_of_a_hook_count(database, driver, visitor):
     assert tables == [("hooked", "shop")]
 
 
-@on(ON_MYSQL)
-def test_the_role_and_database_of_a_hook_count(database, driver):
+@parametrize_database(ON_MYSQL)
+def test_lock_uses_the_role_and_database_set_by_a_connect_hook(database, driver):
     for step in ("CREATE DATABASE hooked", "CREATE ROLE clerk", "GRANT ALL ON hooked.* TO clerk"):
         database.admin(step)
     database.admin("GRANT clerk TO shop")
     engine = engine_for(database.url, driver)
-    run_at_login(engine, "SET ROLE clerk", "USE hooked")
+    execute_on_connect(engine, "SET ROLE clerk", "USE hooked")
 
     try:
-        use(engine)
+        lock_once(engine)
         assert database.admin("SHOW TABLES FROM hooked") == [("redbolt_locks",)]
     finally:
         database.admin("DROP DATABASE hooked")
         database.admin("DROP ROLE clerk")
 
 
-@on(ON_POSTGRESQL[:1])
-def test_a_table_that_only_the_login_may_use_stays_in_use(database, driver, visitor):
-    visitor("secret")
+@parametrize_database(ON_POSTGRESQL[:1])
+def test_lock_keeps_using_a_table_that_only_the_login_role_can_access(database, driver, set_visitor_password):
+    set_visitor_password("secret")
     url = database.url_of("visitor:secret")
     engine = engine_for(url, driver)
-    run_at_login(engine, "SET ROLE shop")
+    execute_on_connect(engine, "SET ROLE shop")
 
-    with Lock(url, "job", blocking_timeout=WAIT):  # as a release that assumed no role
+    with Lock(url, "job", blocking_timeout=TIMEOUT):  # like an older version, which sets no role
         assert Lock(engine, "job").locked()
 
 
-@on(ON_POSTGRESQL[1:] + ON_MYSQL[1:])
-def test_each_connection_gets_the_current_password_of_a_hook(database, driver, visitor):
+@parametrize_database(ON_POSTGRESQL[1:] + ON_MYSQL[1:])
+def test_each_connection_gets_the_current_password_of_a_hook(database, driver, set_visitor_password):
     passwords = []
     name = "passwd" if driver == "mysqldb" else "password"
     engine = engine_for(database.url_of("visitor:expired"), driver)
@@ -106,19 +108,19 @@ def test_each_connection_gets_the_current_password_of_a_hook(database, driver, v
 
     for password in ("first", "second"):
         passwords.append(password)
-        visitor(password)
-        use(engine)
+        set_visitor_password(password)
+        lock_once(engine)
 
 
-@on([("postgresql", "asyncpg")])
-def test_a_task_locks_with_an_engine_that_awaits_its_password(database, driver):
+@parametrize_database([("postgresql", "asyncpg")])
+def test_async_lock_works_with_an_async_password_callback(database, driver):
     async def fetch_password():
         await asyncio.sleep(0)
         return "secret"
 
     async def main():
         engine = engine_for(database.url_of("shop"), driver, connect_args={"password": fetch_password})
-        async with redbolt.asyncio.sql.Lock(engine, "job", blocking_timeout=WAIT) as lock:
+        async with redbolt.asyncio.sql.Lock(engine, "job", blocking_timeout=TIMEOUT) as lock:
             assert engine.dialect.server_version_info is None  # the application's first connection reads it
             async with engine.begin() as connection:
                 await lock.verify(connection)
@@ -128,10 +130,10 @@ def test_a_task_locks_with_an_engine_that_awaits_its_password(database, driver):
 
 
 @pytest.mark.optional
-def test_a_login_leaves_nothing_in_the_sessions_of_a_pooler(postgresql):
+def test_connecting_leaves_no_state_in_pgbouncer_sessions(postgresql):
     with PgBouncer(postgresql) as pooler, ExitStack() as stack:
         for driver in ("asyncpg", "psycopg2"):
-            use(engine_for(pooler.url, driver))
+            lock_once(engine_for(pooler.url, driver))
 
         for _ in range(4):  # each open transaction takes another session of the pool
             session = stack.enter_context(pooler.connect())
@@ -140,18 +142,18 @@ def test_a_login_leaves_nothing_in_the_sessions_of_a_pooler(postgresql):
             assert source == ("default",)
 
 
-@on([("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "aiomysql")])
+@parametrize_database([("postgresql", "asyncpg"), ("postgresql", "psycopg_async"), ("mariadb", "aiomysql")])
 def test_a_lock_on_a_plain_engine_is_pickled_as_its_url(database, driver):
-    lock = Lock(engine_for(database.url, driver), "job", blocking_timeout=WAIT)
+    lock = Lock(engine_for(database.url, driver), "job", blocking_timeout=TIMEOUT)
     copy = pickle.loads(pickle.dumps(lock))
     with copy:
         assert not lock.acquire(blocking=False)
 
 
-def test_no_pickle_drops_what_an_engine_adds_to_its_url():
+def test_pickling_fails_if_the_engine_has_hooks_or_tls_arguments():
     url = "postgresql://shop@127.0.0.1:1/shop"
     hooked = engine_for(url, "asyncpg")
-    run_at_login(hooked, "SET search_path TO hooked")
+    execute_on_connect(hooked, "SET search_path TO hooked")
 
     for engine in (hooked, engine_for(url, "asyncpg", connect_args={"ssl": "verify-full"})):
         with pytest.raises(TypeError, match="create the lock from a URL"):
@@ -159,7 +161,7 @@ def test_no_pickle_drops_what_an_engine_adds_to_its_url():
     pickle.dumps(Lock(engine_for(url, "asyncpg", connect_args={"timeout": 5}), "job"))
 
 
-def test_no_pickle_drops_hosts_that_replace_those_of_the_url():
+def test_pickling_fails_if_connect_args_override_the_hosts():
     url = "postgresql://shop@/shop?host=one.invalid:5432&host=two.invalid:5432"
     pickle.dumps(Lock(engine_for(url, "asyncpg"), "job"))
 
@@ -168,16 +170,16 @@ def test_no_pickle_drops_hosts_that_replace_those_of_the_url():
         pickle.dumps(Lock(elsewhere, "job"))
 
 
-@on([("postgresql", "asyncpg")])
-def test_sslmode_counts_in_the_url_of_an_engine_that_rejects_it(database, driver):
-    use(engine_for(f"{database.url}?sslmode=disable", driver))
+@parametrize_database([("postgresql", "asyncpg")])
+def test_sslmode_in_an_asyncpg_url_is_honoured(database, driver):
+    lock_once(engine_for(f"{database.url}?sslmode=disable", driver))
     with pytest.raises(SetupError, match="not support SSL"):
-        use(engine_for(f"{database.url}?sslmode=require", driver))
+        lock_once(engine_for(f"{database.url}?sslmode=require", driver))
 
 
-def test_the_variants_of_an_engine_share_connections():
+def test_engine_copies_with_execution_options_share_lock_connections():
     engine = engine_for("postgresql://db.invalid/shop", "psycopg")
-    locks = [Lock(one, "job") for one in (engine, engine.execution_options(logging_token="request"))]
+    locks = [Lock(variant, "job") for variant in (engine, engine.execution_options(logging_token="request"))]
 
     assert locks[0]._session_backend.database is locks[1]._session_backend.database
 
@@ -185,7 +187,7 @@ def test_the_variants_of_an_engine_share_connections():
 # ---- Django ----
 
 
-@on(
+@parametrize_database(
     [
         ("postgresql", "postgresql", "switched_database"),
         ("postgresql", "postgresql", "role_and_signal"),
@@ -193,16 +195,18 @@ def test_the_variants_of_an_engine_share_connections():
         ("mariadb", "mysql", "switched_database"),
         ("mariadb", "mysqlclient", "expiring_passwords"),
     ],
-    ("database", "backend", "scene"),
+    ("database", "backend", "scenario"),
 )
-def test_django(database, visitor, backend, scene):
-    visitor("secret")
+def test_lock_follows_the_database_role_and_password_of_django(
+    database, set_visitor_password, backend, scenario
+):
+    set_visitor_password("secret")
     command = [
         sys.executable,
-        Path(__file__).with_name("django_scenes.py"),
+        Path(__file__).with_name("django_scenarios.py"),
         backend,
         str(database.port),
-        scene,
+        scenario,
     ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
 
@@ -212,19 +216,19 @@ def test_django(database, visitor, backend, scene):
 # ---- passwords ----
 
 
-def test_a_password_need_not_be_ascii(database, visitor):
+def test_a_password_need_not_be_ascii(database, set_visitor_password):
     for password, written in (("grün", quote("grün")), ("ключ🔑", "ключ🔑"), ("k[Zq8]p", "k[Zq8]p")):
-        visitor(password)
-        use(database.url_of(f"visitor:{written}"))
+        set_visitor_password(password)
+        lock_once(database.url_of(f"visitor:{written}"))
 
 
-@on([("mariadb", "grün")], ("database", "password"))
-def test_a_password_that_was_set_in_latin_1_still_logs_in(database, visitor, password):
+@parametrize_database([("mariadb", "grün")], ("database", "password"))
+def test_a_password_that_was_set_in_latin_1_still_logs_in(database, set_visitor_password, password):
     with database.connect(admin=True) as connection:
         connection.set_character_set("latin1")
         connection.query(f"ALTER USER visitor IDENTIFIED BY '{password}'")
 
-    use(database.url_of(f"visitor:{password}"))
+    lock_once(database.url_of(f"visitor:{password}"))
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mysql"])
@@ -244,7 +248,7 @@ def test_no_error_about_a_url_shows_its_password(kind, rest):
     with pytest.raises(ValueError) as caught:
         Lock(f"{kind}://{rest}", "job")
 
-    assert "hunter" not in everything_in(caught.value)
+    assert "hunter" not in full_error_text(caught.value)
 
 
 def test_no_failed_login_shows_the_password(database, caplog):
@@ -258,9 +262,9 @@ def test_no_failed_login_shows_the_password(database, caplog):
     listen(hooked, "do_connect", quote_the_password)
 
     for given in (url, hooked, *(engine_for(url, driver) for driver in drivers)):
-        lock = Lock(given, "job", blocking_timeout=WAIT)
+        lock = Lock(given, "job", blocking_timeout=TIMEOUT)
         with pytest.raises(SetupError) as caught:
             lock.acquire()
-        shown = f"{everything_in(caught.value)} {lock!r} {vars(lock)} {caplog.text}"
+        shown = f"{full_error_text(caught.value)} {lock!r} {vars(lock)} {caplog.text}"
         assert "hunter" not in shown
         assert "🔑" not in shown

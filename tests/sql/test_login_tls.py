@@ -1,4 +1,4 @@
-"""No setting about TLS is dropped. The servers require it, so each login proves that it is used."""
+"""Every TLS setting is honoured. The servers require TLS, so a successful login proves that it is used."""
 
 import ssl
 
@@ -6,7 +6,7 @@ import pytest
 
 from redbolt import SetupError
 from redbolt.sql import Lock
-from tests.sql.logins import engine_for, use
+from tests.sql.helpers import engine_for, lock_once
 from tests.support.tls_databases import CERTIFIED, UNCERTIFIED, tls_mariadb, tls_postgresql  # noqa: F401
 
 pytestmark = pytest.mark.optional
@@ -21,11 +21,11 @@ def server(request):
     return server
 
 
-def uncertified(url):
+def with_uncertified_host(url):
     return url.replace(CERTIFIED, UNCERTIFIED)
 
 
-def trusting(certificate, check_hostname=True):
+def context_trusting(certificate, check_hostname=True):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(certificate.path)
     context.check_hostname = check_hostname
@@ -34,7 +34,7 @@ def trusting(certificate, check_hostname=True):
 
 def is_refused(database):
     try:
-        use(database)
+        lock_once(database)
     except SetupError as error:
         assert "certificate" in str(error).lower()  # noqa: PT017
         return True
@@ -46,25 +46,25 @@ def strict_arguments(driver, certificate):
         return {"sslmode": "verify-full", "sslrootcert": certificate.path}
     if driver == "mysqldb":
         return {"ssl_mode": "VERIFY_IDENTITY", "ssl": {"ca": certificate.path}}
-    return {"ssl": trusting(certificate)}
+    return {"ssl": context_trusting(certificate)}
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize(
     "driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg", "pymysql", "aiomysql", "mysqldb"]
 )
-def test_a_lock_is_as_strict_as_its_engine(server, driver):
+def test_lock_verifies_certificates_as_strictly_as_its_sqlalchemy_engine(server, driver):
     def engine(url, certificate):
         return engine_for(url, driver, connect_args=strict_arguments(driver, certificate))
 
     assert not is_refused(engine(server.url, server.certificate))
     assert is_refused(engine(server.url, server.foreign))
-    assert is_refused(engine(uncertified(server.url), server.certificate))
+    assert is_refused(engine(with_uncertified_host(server.url), server.certificate))
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"])
-def test_libpq_checks_what_the_context_of_asyncpg_checks(server, driver):
-    """The engine's own login comes first, and hides whether ours is checked."""
+def test_asyncpg_ssl_context_maps_to_the_equivalent_libpq_sslmode(server, driver):
+    """Check the mode directly: the engine logs in first, and its failure would hide an unverified lock."""
 
     def mode_for(url, **arguments):
         opened = Lock(engine_for(url, driver, connect_args=arguments), "a")._address.connector()
@@ -72,35 +72,38 @@ def test_libpq_checks_what_the_context_of_asyncpg_checks(server, driver):
             return opened.info.get_parameters()["sslmode"]
 
     assert mode_for(f"{server.url}?ssl=require&prepared_statement_cache_size=0") == "require"
-    assert mode_for(uncertified(server.url), ssl=trusting(server.certificate, False)) == "verify-ca"
-    assert mode_for(server.url, ssl=trusting(server.certificate)) == "verify-full"
+    assert (
+        mode_for(with_uncertified_host(server.url), ssl=context_trusting(server.certificate, False))
+        == "verify-ca"
+    )
+    assert mode_for(server.url, ssl=context_trusting(server.certificate)) == "verify-full"
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"])
-def test_what_libpq_cannot_take_from_a_context_is_an_error(server, driver, monkeypatch):
-    limited = trusting(server.certificate)
+def test_ssl_context_settings_that_libpq_cannot_use_raise_setup_error(server, driver, monkeypatch):
+    limited = context_trusting(server.certificate)
     limited.maximum_version = ssl.TLSVersion.TLSv1_2
     limited.set_ciphers("ECDHE-ECDSA-AES256-GCM-SHA384")
     with pytest.raises(SetupError, match="ciphers"):
-        use(engine_for(server.url, driver, connect_args={"ssl": limited}))
+        lock_once(engine_for(server.url, driver, connect_args={"ssl": limited}))
 
-    context = trusting(server.certificate)
+    context = context_trusting(server.certificate)
     context.load_cert_chain(server.client.path, server.client.key)
     engine = engine_for(server.url_of("known:secret"), driver, connect_args={"ssl": context})
     with pytest.raises(SetupError, match="PGSSLCERT"):
-        use(engine)
+        lock_once(engine)
 
     monkeypatch.setenv("PGSSLCERT", server.client.path)
     monkeypatch.setenv("PGSSLKEY", server.client.key)
-    use(engine)
+    lock_once(engine)
 
 
 @pytest.mark.parametrize("driver", ["psycopg"])
-def test_a_url_of_postgresql_may_spell_its_mode_as_asyncpg_does(server, driver):
+def test_postgresql_url_accepts_the_ssl_option_of_asyncpg(server, driver):
     options = f"?ssl=verify-full&sslrootcert={server.certificate.path}"
 
     assert not is_refused(server.url + options)
-    assert is_refused(uncertified(server.url) + options)
+    assert is_refused(with_uncertified_host(server.url) + options)
 
 
 @pytest.mark.parametrize("driver", ["pymysql"])
@@ -118,34 +121,34 @@ def test_a_url_of_postgresql_may_spell_its_mode_as_asyncpg_does(server, driver):
         ("ssl=true", True),
     ],
 )
-def test_a_url_of_mysql_has_its_certificate_checked(server, driver, options, checks_host, monkeypatch):
+def test_mysql_url_options_enable_certificate_verification(server, driver, options, checks_host, monkeypatch):
     def url_trusting(url, certificate):
         if "{}" not in options:
-            monkeypatch.setenv("SSL_CERT_FILE", certificate.path)  # the system's authorities
+            monkeypatch.setenv("SSL_CERT_FILE", certificate.path)  # replaces the system's CA store
         return f"{url}?{options.format(certificate.path)}"
 
     assert is_refused(url_trusting(server.url, server.foreign))
-    assert is_refused(url_trusting(uncertified(server.url), server.certificate)) == checks_host
+    assert is_refused(url_trusting(with_uncertified_host(server.url), server.certificate)) == checks_host
     assert not is_refused(url_trusting(server.url, server.certificate))
 
 
 @pytest.mark.parametrize("driver", ["pymysql"])
-def test_mysql_gets_the_certificate_of_the_client_and_the_version(server, driver):
+def test_mysql_uses_the_client_certificate_and_tls_version(server, driver):
     url = server.url_of("known:secret")
     with pytest.raises(SetupError, match="denied"):
-        use(url)
+        lock_once(url)
     with pytest.raises(SetupError, match="file"):
-        use(f"{url}?ssl_cert={server.home}/missing")
+        lock_once(f"{url}?ssl_cert={server.home}/missing")
 
     url += f"?ssl_mode=REQUIRED&ssl_cert={server.client.path}&ssl_key={server.client.key}"
-    use(f"{url}&tls_version=TLSv1.2")
+    lock_once(f"{url}&tls_version=TLSv1.2")
     connection = Lock(f"{url}&tls_version=TLSv1.2", "a")._address.connect()
     assert connection._driver_connection._sock.version() == "TLSv1.2"
     connection.close()
 
 
 @pytest.mark.parametrize("driver", ["pymysql"])
-def test_an_option_file_of_mysql_counts(server, driver, tmp_path):
+def test_mysql_option_file_is_honoured(server, driver, tmp_path):
     (tmp_path / "my.cnf").write_text(f"[client]\npassword = 'secret'\n!include {tmp_path}/tls.cnf\n")
     (tmp_path / "tls.cnf").write_text(
         f"[client]\nssl-mode=VERIFY_IDENTITY\nssl-ca={server.certificate.path}\n"
@@ -153,19 +156,19 @@ def test_an_option_file_of_mysql_counts(server, driver, tmp_path):
     url = f"{server.url_of('shop')}?read_default_file={tmp_path}/my.cnf"
 
     assert not is_refused(url)
-    assert is_refused(uncertified(url))
+    assert is_refused(with_uncertified_host(url))
 
 
 @pytest.mark.parametrize("driver", ["mysqldb"])
-def test_an_engine_whose_login_cannot_be_seen_is_refused(server, driver):
+def test_engine_with_an_opaque_creator_is_refused(server, driver):
     hidden = engine_for(server.url, driver)
     engine = engine_for(server.url, driver, creator=hidden.pool._creator.__call__)
 
     with pytest.raises(SetupError, match="give the lock a URL"):
-        use(engine)
+        lock_once(engine)
 
 
-def test_a_server_without_tls_gets_no_login_that_requires_it(database):
+def test_requiring_tls_fails_on_a_server_without_tls(database):
     if database.kind == "postgresql":
         strict = [
             engine_for(database.url, "psycopg_async", connect_args={"sslmode": "require"}),
@@ -173,11 +176,12 @@ def test_a_server_without_tls_gets_no_login_that_requires_it(database):
         ]
     else:
         offers_tls = database.admin("SHOW VARIABLES LIKE 'have_ssl'") != [("have_ssl", "DISABLED")]
-        strict = [f"{database.url}?ssl_mode={'VERIFY_CA' if offers_tls else 'REQUIRED'}"]  # as MySQL 8 does
+        # MySQL 8 offers TLS by default.
+        strict = [f"{database.url}?ssl_mode={'VERIFY_CA' if offers_tls else 'REQUIRED'}"]
 
     for given in strict:
         with pytest.raises(SetupError, match=r"SSL|TLS"):
-            use(given)
+            lock_once(given)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,7 @@
-"""A transaction that outlasts the lock that it has verified, as in a TestCase or under ATOMIC_REQUESTS."""
+"""A transaction that outlasts the lock that it has verified, as in a TestCase or under ATOMIC_REQUESTS.
+
+Until it ends, such a transaction *pins* the lock: it holds a row lock on the lock's row.
+"""
 
 import asyncio
 import subprocess
@@ -23,19 +26,19 @@ from tests.support.timing_checks import timing_check
 
 @pytest.fixture
 def connection(database):
-    with closing(database.connect()) as made:
-        made.cursor().execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-        yield made
+    with closing(database.connect()) as connection:
+        connection.cursor().execute("SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        yield connection
 
 
 def sell(database, connection, name="chair", timeout=30):
-    """Returns the fence."""
+    """Acquire the lock, verify it in the connection's transaction, release it, and return the fence."""
     with Lock(database.url, name, timeout, blocking_timeout=10) as lock:
         lock.verify(connection)
         return lock.fence
 
 
-def rival_enters(database, name="chair", wait=0):
+def can_contender_acquire(database, name="chair", wait=0):
     def enter():
         lock = Lock(database.url, name)
         return lock.acquire(blocking_timeout=wait) and not lock.release()
@@ -45,7 +48,7 @@ def rival_enters(database, name="chair", wait=0):
 
 
 @pytest.mark.gate
-def test_only_the_caller_enters_again_until_the_commit(database, connection):
+def test_only_the_verifying_caller_can_reacquire_before_the_commit(database, connection):
     fence = sell(database, connection)
     url = database.url
     for lock in (
@@ -53,9 +56,9 @@ def test_only_the_caller_enters_again_until_the_commit(database, connection):
         ReentrantLock(url, "chair"),
         MultiLock(Lock(url, "chair"), Lock(url, "lamp")),
     ):
-        assert not rival_enters(database)
+        assert not can_contender_acquire(database)
         assert lock.acquire(blocking_timeout=10)
-        assert not rival_enters(database)
+        assert not can_contender_acquire(database)
         lock.verify(connection)
         lock.release()
     assert sell(database, connection) == fence
@@ -63,31 +66,32 @@ def test_only_the_caller_enters_again_until_the_commit(database, connection):
     connection.commit()
     assert sell(database, connection) > fence
     connection.commit()
-    assert rival_enters(database, wait=10)
+    assert can_contender_acquire(database, wait=10)
 
 
-def test_the_second_hold_is_a_lease_that_outlasts_the_transaction(database, connection):
+def test_reacquired_lock_stays_held_after_the_transaction_ends(database, connection):
     sell(database, connection)
     with Lock(database.url, "chair", blocking_timeout=10) as lock:
         connection.rollback()
-        assert not rival_enters(database, wait=0.3)  # time enough for a late release of the first hold
+        # Time enough for a late release of the first hold.
+        assert not can_contender_acquire(database, wait=0.3)
         assert lock.owned()
-    assert rival_enters(database)
+    assert can_contender_acquire(database)
 
 
-def test_the_caller_passes_a_waiter_of_its_own_process(database, connection):
+def test_verifying_caller_reacquires_ahead_of_a_waiter_in_its_process(database, connection):
     with ThreadPoolExecutor(1) as pool:
         with Lock(database.url, "chair") as lock:
-            rival = pool.submit(rival_enters, database, wait=20)
+            contender = pool.submit(can_contender_acquire, database, wait=20)
             eventually(lambda: database.admin("SELECT 1 FROM redbolt_locks WHERE heir_until > 0"), 10)
             lock.verify(connection)
         sell(database, connection)
-        assert not rival.done()
+        assert not contender.done()
         connection.commit()
-        assert rival.result()
+        assert contender.result()
 
 
-def test_a_pin_of_somebody_else_lets_nobody_in(database, connection):
+def test_open_transaction_of_another_caller_blocks_the_acquire(database, connection):
     sell(database, connection)
     connection.commit()
     connection.cursor().execute("SELECT 1")  # a later transaction
@@ -99,8 +103,8 @@ def test_a_pin_of_somebody_else_lets_nobody_in(database, connection):
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 @pytest.mark.optional
 @pytest.mark.gate
-def test_a_closed_connection_pins_nothing(database, connection):
-    """A rival locks the row for a moment in each attempt. That must not look like the caller's own pin."""
+def test_verify_on_a_since_closed_connection_does_not_allow_reentry(database, connection):
+    """A contender briefly locks the row in each attempt. That must not look like the caller's own pin."""
     with closing(database.connect()) as closed:
         fence = sell(database, closed)
         closed.commit()
@@ -111,13 +115,13 @@ def test_a_closed_connection_pins_nothing(database, connection):
     assert sell(database, connection) > fence
 
 
-def test_the_next_request_of_a_pooled_thread_is_kept_out(database, connection):
+def test_next_request_on_a_pooled_thread_cannot_reacquire_before_the_commit(database, connection):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(sell, database, connection).result()
         assert not pool.submit(Lock(database.url, "chair").acquire, blocking_timeout=0.1).result()
 
 
-def test_a_job_does_not_enter_by_a_pin(database, connection):
+def test_job_lock_cannot_reacquire_before_the_commit(database, connection):
     sell(database, connection)
     lock, _ = job_lock(Lock, database.url, "chair", 3600, {})
     assert not lock.acquire(blocking_timeout=0.1)
@@ -129,36 +133,36 @@ def test_a_second_transaction_of_the_caller_cannot_verify(database, connection):
         sell(database, other)
 
 
-def test_the_pins_of_ended_transactions_are_forgotten(database, connection):
+def test_pins_of_ended_transactions_do_not_accumulate(database, connection):
     for number in range(5):
         sell(database, connection, f"chair:{number}")
         connection.commit()
-        assert rival_enters(database, f"chair:{number}", wait=10)
+        assert can_contender_acquire(database, f"chair:{number}", wait=10)
     assert len(pins_by_owner[calling_thread().owner]) <= 2
 
 
-def test_only_the_same_task_enters_again(database):
+def test_only_the_verifying_task_can_reacquire_before_the_commit(database):
     driver = "aiomysql" if database.kind == "mysql" else "asyncpg"
 
     async def main():
         engine = create_async_engine(database.url.replace("://", f"+{driver}://"))
         lock = redbolt.asyncio.sql.Lock(engine, "chair", blocking=False)
 
-        async def rival():
+        async def contender():
             return await lock.acquire(blocking=True, blocking_timeout=0.1)
 
         async with AsyncSession(engine) as session:
             for _ in range(3):
                 async with lock:
                     await lock.verify(session)
-                assert not await asyncio.create_task(rival())
+                assert not await asyncio.create_task(contender())
         await engine.dispose()
 
     asyncio.run(main())
 
 
 @pytest.mark.timing
-def test_transactions_that_wait_for_each_other_get_an_error(database):
+def test_deadlocked_transactions_raise_lock_timeout(database):
     both_have_one = threading.Barrier(2, timeout=20)
 
     def request(first, second):
@@ -179,7 +183,7 @@ def test_transactions_that_wait_for_each_other_get_an_error(database):
 
 
 @pytest.mark.timing
-def test_a_wait_for_a_holder_or_for_a_short_pin_goes_on(database, connection):
+def test_waiting_for_a_holder_or_a_short_transaction_is_not_a_deadlock(database, connection):
     def wait():
         with Lock(database.url, "chair", 1):
             return True
@@ -193,13 +197,13 @@ def test_a_wait_for_a_holder_or_for_a_short_pin_goes_on(database, connection):
             waiter = pool.submit(wait)
             eventually(lambda: has_waited(1.5), 20)
             lock.verify(connection)
-        assert not rival_enters(database, wait=0.3)
+        assert not can_contender_acquire(database, wait=0.3)
         connection.commit()
         with timing_check(LockError):
             assert waiter.result()
 
 
-DJANGO = """
+DJANGO_PROGRAM = """
 import sys, unittest, django, pymysql, redbolt.sql
 from django.conf import settings
 from django.db import connection, transaction
@@ -234,8 +238,8 @@ unittest.main(argv=["sales"])
 """
 
 
-def test_a_test_case_of_django_sells_twice(database):
-    command = [sys.executable, "-c", DJANGO, database.kind, str(database.port)]
+def test_django_test_case_can_acquire_and_verify_a_lock_twice(database):
+    command = [sys.executable, "-c", DJANGO_PROGRAM, database.kind, str(database.port)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     assert "Ran 2 tests" in done.stderr

@@ -1,4 +1,4 @@
-"""What locks on a database do beyond the rules of the conformance suite: names, rights, faults, waiting."""
+"""SQL lock behaviour beyond the conformance suite: names, permissions, faults and waiting."""
 
 import asyncio
 import os
@@ -25,13 +25,13 @@ from tests.support.timing_checks import timing_check
 MANUAL = (Path(__file__).parents[2] / "docs/sql.md").read_text()
 
 
-def elsewhere(database, number=1):
-    """A URL by which locks have connections and lines of their own, as those of another process."""
+def other_process_url(database, number=1):
+    """Return a URL whose locks have their own connections and queues, as in another process."""
     option = "application_name" if database.kind == "postgresql" else "program_name"
     return f"{database.url}?{option}=process{number}"
 
 
-def heirs(database):
+def next_waiters(database):
     return database.admin(f"SELECT heir FROM redbolt_locks WHERE heir_until > {database.now} * 1000000")
 
 
@@ -44,7 +44,7 @@ def heirs(database):
         ("mariadb+pymysql://u:pass@db.invalid/shop?ssl-mode=REQUIRED", "mysql://db.invalid:3306/shop"),
     ],
 )
-def test_usual_spellings_of_a_url(url, shown):
+def test_common_url_formats_are_parsed_and_survive_pickling(url, shown):
     lock = pickle.loads(pickle.dumps(redbolt.connect(url, prefix="shop:").lock("job")))
     assert (repr(lock), lock._server_key) == (f"<Lock 'job' on {shown}>", b"shop:job")
 
@@ -67,13 +67,13 @@ def test_usual_spellings_of_a_url(url, shown):
         (lambda: redbolt.Lock("mysql://u:hunter@db.invalid/shop", "a"), ValueError, "redbolt.sql"),
     ],
 )
-def test_a_mistake_is_named_without_the_password(call, error, message):
+def test_usage_errors_explain_the_problem_without_the_password(call, error, message):
     with pytest.raises(error, match=message) as caught:
         call()
     assert "hunter" not in str(caught.value)
 
 
-def test_any_two_names_are_two_locks(database):
+def test_distinct_names_never_share_a_lock(database):
     names = [
         "job",
         "JOB",
@@ -85,27 +85,27 @@ def test_any_two_names_are_two_locks(database):
         "x" * 65_536,
     ]
     with redbolt.connect(database.url).multi_lock(names, blocking=False):
-        assert not any(Lock(elsewhere(database), name).acquire(blocking=False) for name in names)
+        assert not any(Lock(other_process_url(database), name).acquire(blocking=False) for name in names)
         assert len({held.name for held in admin.ls(database.url)}) == len(names)
     assert not list(admin.ls(database.url))
 
 
 def test_processes_may_create_the_table_at_the_same_time(database):
     def use(number):
-        with Lock(elsewhere(database, number), "first") as lock:
+        with Lock(other_process_url(database, number), "first") as lock:
             return lock.fence
 
     with ThreadPoolExecutor(8) as pool:
         assert len(set(pool.map(use, range(8)))) == 8
 
 
-def test_the_table_and_the_rights_of_the_manual_suffice_and_a_lack_is_named(database):
+def test_documented_table_and_grants_suffice_and_missing_grants_are_reported(database):
     is_mysql = database.kind == "mysql"
     create, grant = re.findall(r"```sql\n(.*?);\n```", MANUAL, re.DOTALL)[int(is_mysql)].split(";")
     database.admin("DROP USER IF EXISTS app")
     database.admin(f"CREATE USER app {'IDENTIFIED BY' if is_mysql else 'PASSWORD'} 'app'")
     database.admin("CREATE TABLE stock (id int)")
-    database.admin("GRANT SELECT ON stock TO app")  # without any right, MySQL hides the database
+    database.admin("GRANT SELECT ON stock TO app")  # MySQL hides a database from users without any grant
     lock = Lock(database.url_of("app:app"), "job")
     with pytest.raises(SetupError, match=r"denied.*redbolt_locks|redbolt_locks.*denied"):
         lock.acquire()
@@ -132,7 +132,7 @@ def test_a_read_only_server_is_refused(database):
         return
     database.admin("SET GLOBAL read_only = 1")
     try:
-        for url in (database.url, database.url_of("root")):  # connected before; allowed to write
+        for url in (database.url, database.url_of("root")):  # an open connection; a user who may still write
             with pytest.raises(SetupError, match="standby"):
                 Lock(url, "job").acquire()
     finally:
@@ -140,7 +140,7 @@ def test_a_read_only_server_is_refused(database):
 
 
 @pytest.mark.parametrize("database", [pytest.param("postgresql", marks=pytest.mark.optional)], indirect=True)
-def test_an_attempt_whose_commit_fails_is_no_grant(database):
+def test_acquire_raises_if_its_commit_fails(database):
     lock = Lock(database.url, "job")
     assert not lock.locked()
     database.admin("CREATE TABLE stock (id bytea PRIMARY KEY)")
@@ -167,13 +167,13 @@ def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
 def test_a_renewal_that_is_due_does_not_race_the_release(database):
     with Lock(database.url, "job") as lock:
         lease = lock._last_grant()
-    lease.due_ns = 0  # as the thread sees it, if it has listed the lease before the release
+    lease.due_ns = 0  # the renewal thread sees this if it listed the lease before the release
     database.admin("UPDATE redbolt_locks SET token = %s", lease.token)
     lease.renew_or_remove()
     assert database.admin("SELECT token FROM redbolt_locks") == [(lease.token,)]
 
 
-def test_a_lock_that_nobody_can_release_expires(database):
+def test_lock_expires_after_its_object_is_garbage_collected(database):
     assert Lock(database.url, "job", 1).acquire()
     assert Lock(database.url, "job").acquire(blocking_timeout=20)
 
@@ -194,7 +194,7 @@ def test_an_attempt_whose_reply_is_lost_does_not_block_the_lock(database, proxy)
 
 
 @pytest.mark.timing
-def test_each_call_ends_on_a_silent_server(database, proxy):
+def test_every_call_times_out_on_an_unresponsive_server(database, proxy):
     held, lost = Lock(proxy.url, "held", 10), Lock(proxy.url, "lost", 1)
     assert held.acquire()
     assert lost.acquire()
@@ -236,9 +236,9 @@ def test_waiting_threads_share_two_connections_and_enter_in_order(database):
     assert entered == list(range(30))
 
 
-def test_a_waiter_is_not_overtaken_and_leaves_no_claim(database, monkeypatch):
+def test_waiter_is_not_overtaken_and_a_cancelled_waiter_leaves_no_claim(database, monkeypatch):
     monkeypatch.setattr(row, "_NEXT_WAITER_TTL_US", 60_000_000)
-    holder, waiter, may_end = Lock(database.url, "job"), Lock(elsewhere(database), "job"), Event()
+    holder, waiter, may_end = Lock(database.url, "job"), Lock(other_process_url(database), "job"), Event()
 
     def wait():
         with waiter:
@@ -247,25 +247,25 @@ def test_a_waiter_is_not_overtaken_and_leaves_no_claim(database, monkeypatch):
     with ThreadPoolExecutor(1) as pool:
         with holder:
             waited = pool.submit(wait)
-            eventually(lambda: heirs(database), 10)
+            eventually(lambda: next_waiters(database), 10)
         if is_overtaken := holder.acquire(blocking=False):
             holder.release()
         may_end.set()
         assert not is_overtaken
         waited.result()
 
-    async def give_up():
-        task = asyncio.ensure_future(redbolt.asyncio.sql.Lock(elsewhere(database), "job").acquire())
-        await asyncio.to_thread(eventually, lambda: heirs(database), 10)
+    async def cancel_waiter():
+        task = asyncio.ensure_future(redbolt.asyncio.sql.Lock(other_process_url(database), "job").acquire())
+        await asyncio.to_thread(eventually, lambda: next_waiters(database), 10)
         task.cancel()
         await asyncio.wait([task])
 
     with holder:
-        asyncio.run(give_up())
-    assert not heirs(database)
+        asyncio.run(cancel_waiter())
+    assert not next_waiters(database)
 
 
-def test_only_rows_that_are_free_for_a_day_and_no_job_are_deleted(database, monkeypatch):
+def test_sweep_deletes_only_non_job_rows_that_were_free_for_a_day(database, monkeypatch):
     redbolt.once(database.url, "job", every="7d")(lambda: None)()
     for name in ("old", "older", "recent"):
         with Lock(database.url, name):
@@ -282,7 +282,7 @@ def test_only_rows_that_are_free_for_a_day_and_no_job_are_deleted(database, monk
     eventually(is_swept, 20)
 
 
-def test_jobs_leaders_and_observers(database, request):
+def test_jobs_leaders_and_observers_work_on_a_database(database, request):
     events, servers = [], redbolt.connect(database.url, prefix="shop:")
     job = servers.once("report", every="1h", otherwise="skipped")(lambda: "ran")
 
@@ -304,7 +304,7 @@ def test_jobs_leaders_and_observers(database, request):
             assert second.wait(10)
 
 
-def test_the_commands_take_the_url(database):
+def test_cli_commands_accept_a_database_url(database):
     def command(*arguments):
         done = CliRunner().invoke(cli, arguments, env={"REDBOLT_NODE": database.url})
         assert "secret" not in done.output

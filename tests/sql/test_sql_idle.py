@@ -1,4 +1,4 @@
-"""An idle connection saves the next lock its login, fails no call, and is in nobody's way."""
+"""An idle connection saves the next lock a login, makes no call fail, and blocks no maintenance."""
 
 import json
 import subprocess
@@ -11,8 +11,8 @@ import pytest
 import redbolt
 from redbolt.sql import Lock
 from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, SQL_ROW
-from tests.sql.logins import WAIT, engine_for, listen
-from tests.sql.pauses import rest
+from tests.sql.helpers import TIMEOUT, engine_for, listen
+from tests.sql.idle_time import stay_idle
 from tests.support.clients import eventually
 from tests.support.round_trips import Network
 from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
@@ -23,15 +23,15 @@ on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=Tru
 
 @pytest.fixture
 def network(database):
-    with Network() as made:
-        made.url = database.url_of(port=made.port_for("127.0.0.1", database.port))
-        yield made
+    with Network() as network:
+        network.url = database.url_of(port=network.port_for("127.0.0.1", database.port))
+        yield network
         redbolt.close()
 
 
-def idle_lock(place):
-    with Lock(place, "job", blocking_timeout=WAIT):
-        return Lock(place, "job", blocking=False)
+def idle_lock(database):
+    with Lock(database, "job", blocking_timeout=TIMEOUT):
+        return Lock(database, "job", blocking=False)
 
 
 def check_round_trips(server):
@@ -41,23 +41,23 @@ def check_round_trips(server):
     assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 
 
-def test_a_lock_on_postgresql_takes_two_round_trips_after_a_pause(tls_postgresql):  # noqa: F811
+def test_lock_on_postgresql_takes_two_round_trips_after_an_idle_period(tls_postgresql):  # noqa: F811
     check_round_trips(tls_postgresql)
 
 
-def test_a_lock_on_mariadb_takes_two_round_trips_after_a_pause(tls_mariadb):  # noqa: F811
+def test_lock_on_mariadb_takes_two_round_trips_after_an_idle_period(tls_mariadb):  # noqa: F811
     check_round_trips(tls_mariadb)
 
 
-def test_it_is_closed_after_a_minute(database, clock):
+def test_idle_connection_is_closed_after_a_minute(database, clock):
     lock = idle_lock(database.url)
-    rest(lock, clock, 50)
+    stay_idle(lock, clock, 50)
     assert len(database.sessions()) == 1
-    rest(lock, clock, 10)
+    stay_idle(lock, clock, 10)
     eventually(lambda: not database.sessions(), 20)
 
 
-def test_it_is_checked_after_55_seconds(network, clock):
+def test_idle_connection_is_health_checked_after_55_seconds(network, clock):
     with Lock(network.url, "job", 600) as lock:
         clock(56)
         with network.counting() as count:
@@ -65,18 +65,18 @@ def test_it_is_checked_after_55_seconds(network, clock):
     assert count.round_trips == 2
 
 
-def test_it_is_checked_once_after_the_other_one_was_reset(database, network, clock):
+def test_call_connection_is_checked_once_after_the_renewal_connection_is_reset(database, network, clock):
     def renew():
         clock(21)
         eventually(lambda: lock.left() > 50, 20, "it is renewed")
 
     with Lock(network.url, "job", 60) as lock:
-        for_calls = set(database.sessions())
+        call_session = set(database.sessions())
         renew()
-        [for_renewals] = set(database.sessions()) - for_calls
+        [renewal_session] = set(database.sessions()) - call_session
         end = "KILL %s" if database.kind == "mysql" else "SELECT pg_terminate_backend(%s)"
-        database.admin(end, for_renewals)
-        eventually(lambda: for_renewals not in database.sessions(), 20)
+        database.admin(end, renewal_session)
+        eventually(lambda: renewal_session not in database.sessions(), 20)
         renew()
 
         with network.counting() as count:
@@ -85,7 +85,7 @@ def test_it_is_checked_once_after_the_other_one_was_reset(database, network, clo
     assert count.round_trips == 3
 
 
-def test_no_statement_is_sent_on_one_that_the_server_has_closed(database, clock, monkeypatch):
+def test_no_statement_is_sent_on_a_connection_that_the_server_closed(database, clock, monkeypatch):
     lock = idle_lock(database.url)
     monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)  # leaves no time for a second try
     for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
@@ -97,15 +97,15 @@ def test_no_statement_is_sent_on_one_that_the_server_has_closed(database, clock,
 
 
 @on_postgresql
-def test_one_to_a_former_primary_fails_no_call(database, clock):
+def test_idle_connection_to_a_demoted_primary_is_replaced(database, clock):
     opened = []
     engine = engine_for(database.url, "psycopg")
-    listen(engine, "connect", lambda made, _: opened.append(made))
+    listen(engine, "connect", lambda connection, _: opened.append(connection))
     lock = idle_lock(engine)
     opened[0].execute("SET default_transaction_read_only = on")
     opened[0].commit()
 
-    rest(lock, clock, 10)
+    stay_idle(lock, clock, 10)
     with lock:
         assert len(opened) == 2
 
@@ -119,15 +119,15 @@ def test_one_to_a_former_primary_fails_no_call(database, clock):
         "ALTER DATABASE tenant RENAME TO other",
     ],
 )
-def test_it_gives_way_to_maintenance(database, clock, statement):
+def test_idle_connection_does_not_block_dropping_copying_or_renaming_the_database(database, clock, statement):
     database.admin("CREATE DATABASE tenant OWNER shop")
     try:
         lock = idle_lock(database.url.removesuffix("shop") + "tenant")
-        rest(lock, clock, 10)
+        stay_idle(lock, clock, 10)
         with ThreadPoolExecutor(1) as pool:
             done = pool.submit(database.admin, statement)
             eventually(lambda: database.admin("SELECT 1 FROM pg_locks WHERE locktype = 'object'"), 20)
-            rest(lock, clock, 3.3)
+            stay_idle(lock, clock, 3.3)
             done.result()
     finally:
         for name in ("tenant", "other"):
@@ -135,18 +135,18 @@ def test_it_gives_way_to_maintenance(database, clock, statement):
 
 
 @on_postgresql
-def test_it_is_closed_if_the_login_may_not_look_for_maintenance(database, clock):
+def test_idle_connection_is_closed_early_without_access_to_pg_locks(database, clock):
     database.admin("REVOKE SELECT ON pg_locks FROM PUBLIC")
     try:
-        rest(idle_lock(database.url), clock, 4)
+        stay_idle(idle_lock(database.url), clock, 4)
         eventually(lambda: not database.sessions(), 20)
     finally:
         database.admin("GRANT SELECT ON pg_locks TO PUBLIC")
 
 
 @on_postgresql
-def test_few_stay_open_for_a_program_with_an_engine_per_job(database, clock):
+def test_idle_connections_are_bounded_with_one_engine_per_job(database, clock):
     for _ in range(7):
         lock = idle_lock(engine_for(database.url, "psycopg"))
-    rest(lock, clock, 4)
+    stay_idle(lock, clock, 4)
     eventually(lambda: len(database.sessions()) == 4, 20)

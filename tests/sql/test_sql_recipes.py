@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import redbolt.sql
 from redbolt import LockLost
-from tests.sql.logins import engine_for
+from tests.sql.helpers import engine_for
 from tests.support.databases import PgBouncer
 from tests.support.docs import ROOT, block_with
 
@@ -28,13 +28,20 @@ def redbolt_node(valkey):
     return valkey
 
 
-def errors_of_rush(database, alias, buyers):
+def run_concurrent_buyers(database, alias, buyers):
     database.admin("CREATE TABLE stock AS SELECT id, 0 AS sold FROM generate_series(0, 9) id")
     database.admin("GRANT ALL ON stock TO shop")
     with PgBouncer(database, block_with("docs/sql.md", "[databases]")) as pooler:
-        command = [sys.executable, "-m", "tests.sql.django_rush", str(pooler.port), alias, str(buyers)]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.sql.django_concurrent_buyers",
+            str(pooler.port),
+            alias,
+            str(buyers),
+        ]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False)
-    assert (done.returncode, done.stderr) == (0, "")  # nor is there a warning about the transaction
+    assert (done.returncode, done.stderr) == (0, "")  # so no transaction warning was logged either
     return json.loads(done.stdout)
 
 
@@ -42,7 +49,7 @@ def errors_of_rush(database, alias, buyers):
 @pytest.mark.gate
 @on_postgresql
 def test_100_buyers_succeed_behind_a_pool_of_20(database):
-    assert errors_of_rush(database, "locks", 100) == []
+    assert run_concurrent_buyers(database, "locks", 100) == []
     assert database.admin("SELECT DISTINCT sold FROM stock") == [(10,)]
 
 
@@ -50,12 +57,12 @@ def test_100_buyers_succeed_behind_a_pool_of_20(database):
 @pytest.mark.slow
 @on_postgresql
 def test_without_a_second_pool_the_error_names_the_pool(database):
-    errors = errors_of_rush(database, "default", 20)
+    errors = run_concurrent_buyers(database, "default", 20)
     assert errors
     assert all(error.startswith("NodesUnavailable") and "a pool of their own" in error for error in errors)
 
 
-def test_requests_share_the_transaction_of_a_test(database, unpinned_locks):
+def test_unpinned_locks_fixture_lets_requests_share_a_test_transaction(database, unpinned_locks):
     def buy():
         with redbolt.sql.Lock(engine, "article", blocking_timeout=20) as lock:
             sold = session.scalar(sqlalchemy.text("SELECT sold FROM stock"))

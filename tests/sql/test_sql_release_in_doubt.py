@@ -1,4 +1,4 @@
-"""The reply to a release is lost: the row tells whether another holder has followed."""
+"""If the reply to a release is lost, the row shows whether somebody else has acquired the lock since."""
 
 import asyncio
 import threading
@@ -16,34 +16,34 @@ from tests.support.event_loops import eventually_async, run
 def lose_next_reply(monkeypatch, meanwhile):
     remove = RowGrant.remove
 
-    def unanswered(lease, *arguments):
+    def remove_and_lose_reply(lease, *arguments):
         monkeypatch.setattr(RowGrant, "remove", remove)
         remove(lease, *arguments)
         meanwhile()
         raise Unavailable("no reply in time")
 
-    monkeypatch.setattr(RowGrant, "remove", unanswered)
+    monkeypatch.setattr(RowGrant, "remove", remove_and_lose_reply)
 
 
-def test_it_counts_as_released_if_nobody_has_followed(database, monkeypatch):
+def test_release_with_a_lost_reply_succeeds_if_nobody_acquired_since(database, monkeypatch):
     with Lock(database.url, "job") as lock:
         lose_next_reply(monkeypatch, lambda: None)
     assert not lock.locked()
 
 
 @pytest.mark.gate
-def test_it_is_unconfirmed_if_another_holder_has_come_and_gone(database, monkeypatch):
-    def visit():
+def test_release_with_a_lost_reply_is_unconfirmed_if_somebody_acquired_since(database, monkeypatch):
+    def acquire_and_release():
         with Lock(database.url, "job"):
             pass
 
     with pytest.raises(ReleaseUnconfirmed, match="may have been lost"), Lock(database.url, "job"):
-        lose_next_reply(monkeypatch, visit)
+        lose_next_reply(monkeypatch, acquire_and_release)
 
 
 @pytest.mark.gate
-def test_a_release_that_is_cancelled_twice_is_left_to_its_worker(database, monkeypatch):
-    """A second removal in the background would make the worker's own look like a loss."""
+def test_release_that_is_cancelled_twice_is_completed_by_its_worker_thread(database, monkeypatch):
+    """A second release in the background would make the worker's release report a lost lock."""
     began, may_go_on, grants = threading.Event(), threading.Event(), []
     release = RowGrant.release
 

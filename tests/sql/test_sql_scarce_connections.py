@@ -1,4 +1,4 @@
-"""A process that gets no new connection uses the one that works, and keeps none that others may lack."""
+"""A process that cannot open connections uses its working one, and closes those that others may need."""
 
 import asyncio
 import threading
@@ -13,14 +13,14 @@ from redbolt._sessions.backend import Unavailable
 from redbolt._sql.address import Address
 from redbolt._sql.row import RowGrant
 from redbolt.sql import Lock
-from tests.sql.pauses import rest
+from tests.sql.idle_time import stay_idle
 from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
 from tests.support.event_loops import eventually_async, run
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-LEASE = 600
+TTL = 600
 
 
 @pytest.fixture(autouse=True)
@@ -32,14 +32,14 @@ def _close():
 @pytest.fixture
 def pooler(database):
     """PgBouncer in its default mode, where a client keeps its server connection."""
-    with PgBouncer(database, mode="session") as made:
-        yield made
+    with PgBouncer(database, mode="session") as pooler:
+        yield pooler
         redbolt.close()
 
 
 @contextmanager
 def hanging_logins(database):
-    """Logins that begin meanwhile get no answer, as in a full backlog."""
+    """Make new logins hang, as if the server's listen backlog were full."""
     connect, may_end = Address.connect, threading.Event()
     hanging = []
 
@@ -67,7 +67,7 @@ def replaced_password(database):
 
 
 @contextmanager
-def occupied(pooler, count):
+def occupy_connections(pooler, count):
     """Take some of the server connections of a pool."""
     with ExitStack() as others:
         for _ in range(count):
@@ -76,8 +76,8 @@ def occupied(pooler, count):
 
 
 def renew(lock, clock):
-    clock(LEASE / 3 + 1)
-    eventually(lambda: lock.left() > LEASE * 0.9, 20, "the lease is renewed")
+    clock(TTL / 3 + 1)
+    eventually(lambda: lock.left() > TTL * 0.9, 20, "the lease is renewed")
 
 
 def end_session(database, session):
@@ -86,19 +86,19 @@ def end_session(database, session):
 
 
 @pytest.mark.parametrize("fault", [hanging_logins, replaced_password])
-def test_a_lease_is_renewed_on_the_connection_for_calls(database, clock, fault):
-    with Lock(database.url, "job", LEASE) as lock, fault(database):
+def test_renewal_uses_the_call_connection_if_logins_fail(database, clock, fault):
+    with Lock(database.url, "job", TTL) as lock, fault(database):
         renew(lock, clock)
         renew(lock, clock)
 
 
 @pytest.mark.parametrize("fault", [hanging_logins, replaced_password])
-def test_a_lock_is_released_on_the_connection_for_renewals(database, clock, fault):
-    lock = Lock(database.url, "job", LEASE)
+def test_release_uses_the_renewal_connection_if_logins_fail(database, clock, fault):
+    lock = Lock(database.url, "job", TTL)
     assert lock.acquire()
-    [for_calls] = database.sessions()
+    [call_session] = database.sessions()
     renew(lock, clock)
-    end_session(database, for_calls)
+    end_session(database, call_session)
 
     with fault(database):
         lock.release()
@@ -106,7 +106,7 @@ def test_a_lock_is_released_on_the_connection_for_renewals(database, clock, faul
 
 
 def test_a_replaced_password_is_reported_once_no_connection_is_left(database, clock):
-    with Lock(database.url, "job", LEASE) as lock, replaced_password(database):
+    with Lock(database.url, "job", TTL) as lock, replaced_password(database):
         renew(lock, clock)
         database.end_sessions()
         eventually(lambda: not database.sessions(), 20)
@@ -116,7 +116,7 @@ def test_a_replaced_password_is_reported_once_no_connection_is_left(database, cl
 
 @on_postgresql
 def test_a_lease_is_renewed_while_a_pooler_has_no_further_server_connection(pooler, clock):
-    with occupied(pooler, 3), Lock(pooler.url, "job", LEASE) as lock:
+    with occupy_connections(pooler, 3), Lock(pooler.url, "job", TTL) as lock:
         renew(lock, clock)
         renew(lock, clock)
 
@@ -131,7 +131,7 @@ def test_a_login_that_hangs_does_not_hold_up_later_calls(database):
         assert not lock.locked()
 
 
-def test_the_error_shows_the_last_refusal_whatever_its_words(database, monkeypatch):
+def test_error_shows_the_last_connection_refusal_instead_of_the_timeout(database, monkeypatch):
     refusals, may_end = ["the plan has no room"], threading.Event()
 
     def refuse_and_then_hang(address):
@@ -147,7 +147,7 @@ def test_the_error_shows_the_last_refusal_whatever_its_words(database, monkeypat
         may_end.set()
 
 
-def test_a_process_that_was_refused_keeps_one_connection(database, proxy, clock):
+def test_process_keeps_only_one_connection_after_a_refused_connection(database, proxy, clock):
     with Lock(proxy.url, "job", 30) as lock:
         proxy.refuse()
         clock(11)
@@ -159,26 +159,26 @@ def test_a_process_that_was_refused_keeps_one_connection(database, proxy, clock)
 
 
 @on_postgresql
-def test_an_idle_connection_leaves_the_pool_after_three_seconds(pooler, clock):
+def test_idle_connection_to_pgbouncer_is_closed_after_three_seconds(pooler, clock):
     with Lock(pooler.url, "job") as lock:
         pass
-    rest(lock, clock, 3.3)
+    stay_idle(lock, clock, 3.3)
     eventually(lambda: not lock._session_backend.database._caller_link.is_connected, 20)
 
 
 @on_postgresql
 def test_a_holder_keeps_one_connection_of_the_pool(pooler, clock):
-    with occupied(pooler, 2), Lock(pooler.url, "job", LEASE) as lock:
+    with occupy_connections(pooler, 2), Lock(pooler.url, "job", TTL) as lock:
         renew(lock, clock)
-        with Lock(f"{pooler.url}?application_name=other", "other", LEASE, blocking_timeout=10):
+        with Lock(f"{pooler.url}?application_name=other", "other", TTL, blocking_timeout=10):
             renew(lock, clock)
 
 
 def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(database, monkeypatch):
-    remove, waiting, is_back = RowGrant.remove, set(), threading.Event()
+    remove, waiting, has_recovered = RowGrant.remove, set(), threading.Event()
 
     def remove_unless_recorded(grant, *arguments):
-        if grant.record is not None and not is_back.is_set():
+        if grant.record is not None and not has_recovered.is_set():
             waiting.add(grant)
             raise Unavailable("no reply in time")
         return remove(grant, *arguments)
@@ -187,19 +187,19 @@ def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(database, 
         runs.append(None)
 
     async def main():
-        jobs = [redbolt.once(database.url, f"job {at}", every="1h", timeout=LEASE)(job) for at in range(5)]
+        jobs = [redbolt.once(database.url, f"job {at}", every="1h", timeout=TTL)(job) for at in range(5)]
         async with redbolt.asyncio.sql.Lock(database.url, "order"):
-            running = asyncio.gather(*(one() for one in jobs))
+            running = asyncio.gather(*(run_job() for run_job in jobs))
             try:
                 await eventually_async(lambda: len(waiting) == len(jobs))
             except BaseException:
-                is_back.set()
+                has_recovered.set()
                 raise
         assert not running.done()
 
-        is_back.set()
+        has_recovered.set()
         await running
-        await asyncio.gather(*(one() for one in jobs))
+        await asyncio.gather(*(run_job() for run_job in jobs))
 
     runs = []
     monkeypatch.setattr(RowGrant, "remove", remove_unless_recorded)

@@ -19,7 +19,7 @@ from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
 from tests.support.timing_checks import timing_check
 
-LEASE = 10  # the database then has a second for an answer
+TTL = 10  # gives the database one second to reply
 only_postgresql = pytest.mark.parametrize(
     "database", [pytest.param("postgresql", marks=pytest.mark.optional)], indirect=True
 )
@@ -34,7 +34,7 @@ def stall(database):
         yield
 
 
-def running(database):
+def active_sessions(database):
     """The sessions of locks that are executing a statement."""
     if database.kind == "mysql":
         return database.admin(
@@ -43,21 +43,21 @@ def running(database):
     return database.admin("SELECT pid FROM pg_stat_activity WHERE usename = 'shop' AND state = 'active'")
 
 
-def used(url):
-    with Lock(url, "job", LEASE) as lock:
+def warm_up(url):
+    with Lock(url, "job", TTL) as lock:
         return lock
 
 
 @pytest.mark.timing
-def test_a_statement_ends_with_its_caller_and_its_connection_is_kept(database):
-    lock = used(database.url)
+def test_timed_out_statement_is_cancelled_and_its_connection_is_kept(database):
+    lock = warm_up(database.url)
     sessions = database.sessions()
     with stall(database):
         for call in (lambda: lock.acquire(blocking=False), lock.locked):
             with pytest.raises(NodesUnavailable):
                 call()
             with timing_check():
-                assert not running(database)
+                assert not active_sessions(database)
     with timing_check():
         assert set(sessions) & set(database.sessions())
     assert lock.acquire(blocking_timeout=20)
@@ -66,63 +66,63 @@ def test_a_statement_ends_with_its_caller_and_its_connection_is_kept(database):
 
 @pytest.mark.timing
 @only_postgresql
-def test_it_also_ends_behind_pgbouncer(database):
+def test_timed_out_statement_is_cancelled_behind_pgbouncer(database):
     with PgBouncer(database) as pooler:
-        lock = used(pooler.url)
+        lock = warm_up(pooler.url)
         with stall(database):
             with pytest.raises(NodesUnavailable):
                 lock.acquire(blocking=False)
             with timing_check():
-                assert not running(database)
+                assert not active_sessions(database)
         with lock:
             assert lock.owned()
 
 
 @pytest.mark.timing
-def test_it_also_ends_when_its_task_is_cancelled(database):
+def test_statement_is_cancelled_when_its_task_is_cancelled(database):
     async def cancel():
-        task = asyncio.ensure_future(redbolt.asyncio.sql.Lock(database.url, "job", LEASE).acquire())
-        await asyncio.to_thread(eventually, lambda: running(database), 10)
+        task = asyncio.ensure_future(redbolt.asyncio.sql.Lock(database.url, "job", TTL).acquire())
+        await asyncio.to_thread(eventually, lambda: active_sessions(database), 10)
         task.cancel()
         await asyncio.wait([task])
         assert task.cancelled()
 
-    used(database.url)
+    warm_up(database.url)
     with stall(database):
         asyncio.run(cancel())
         with timing_check():
-            assert not running(database)
+            assert not active_sessions(database)
 
 
-def test_it_also_ends_when_its_thread_is_interrupted(database):
+def test_statement_is_cancelled_when_its_thread_is_interrupted(database):
     def interrupt():
-        eventually(lambda: running(database), 10)
+        eventually(lambda: active_sessions(database), 10)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
-    used(database.url)
+    warm_up(database.url)
     with stall(database), ThreadPoolExecutor(1) as pool:
         pool.submit(interrupt)
         with pytest.raises(KeyboardInterrupt):
             Lock(database.url, "job").locked()
-        eventually(lambda: not running(database), 10)
+        eventually(lambda: not active_sessions(database), 10)
 
 
 @only_postgresql
-def test_it_also_ends_when_its_process_does(database):
+def test_statement_is_cancelled_when_its_process_exits(database):
     program = (
         "import sys, threading, redbolt.sql\n"
         "threading.Thread(target=redbolt.sql.Lock(sys.argv[1], 'job').locked, daemon=True).start()\n"
         "sys.stdin.read()"
     )
-    used(database.url)
+    warm_up(database.url)
     with stall(database):
         with subprocess.Popen([sys.executable, "-c", program, database.url], stdin=subprocess.PIPE):
             eventually(lambda: database.admin("SELECT 1 FROM pg_locks WHERE NOT granted"), 30)
-        eventually(lambda: not running(database), 10)
+        eventually(lambda: not active_sessions(database), 10)
 
 
-def test_a_release_in_a_stall_is_not_taken_for_done(database):
-    lock = Lock(database.url, "job", LEASE)
+def test_release_on_a_blocked_table_raises_release_unconfirmed(database):
+    lock = Lock(database.url, "job", TTL)
     assert lock.acquire()
     with stall(database), pytest.raises(ReleaseUnconfirmed):
         lock.release()
@@ -131,28 +131,28 @@ def test_a_release_in_a_stall_is_not_taken_for_done(database):
 
 @pytest.mark.gate
 @only_postgresql
-@pytest.mark.parametrize("obeys", [True, False])
-def test_connections_stay_few_if_no_request_to_cancel_arrives(database, monkeypatch, obeys):
-    def give_up(self, until_ns):
+@pytest.mark.parametrize("can_stop", [True, False])
+def test_connections_stay_bounded_if_cancel_requests_are_lost(database, monkeypatch, can_stop):
+    def skip_cancel_request(self, until_ns):
         self.receive(0)
 
-    monkeypatch.setattr(Connection, "end_statement", give_up)
-    if not obeys:
+    monkeypatch.setattr(Connection, "end_statement", skip_cancel_request)
+    if not can_stop:
         monkeypatch.setattr(Connection, "stop", lambda *_: None)
 
-    row = used(database.url)._session_backend
+    row = warm_up(database.url)._session_backend
     row.reply_timeout_ns = 0
     with stall(database):
         for _ in range(4):
             with pytest.raises(Exception, match=r"in time|earlier statements"):
                 row.state(now_ns() + 500_000_000)
-        eventually(lambda: len(running(database)) <= (1 if obeys else 2), 10)
+        eventually(lambda: len(active_sessions(database)) <= (1 if can_stop else 2), 10)
     assert not Lock(database.url, "job").locked()
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("call", ["acquire", "release"])
-def test_a_connection_that_was_forgotten_while_idle_fails_no_call(database, proxy, clock, call):
+def test_call_succeeds_if_an_idle_connection_was_silently_dropped(database, proxy, clock, call):
     lock = Lock(proxy.url, "job", blocking=False)
     assert lock.acquire()
     if call == "acquire":
@@ -170,7 +170,7 @@ def test_a_connection_that_was_forgotten_while_idle_fails_no_call(database, prox
 
 @pytest.mark.timing
 @only_postgresql
-def test_a_slow_statement_on_an_idle_connection_is_waited_for(database, proxy, clock):
+def test_slow_statement_after_an_idle_period_keeps_its_connection(database, proxy, clock):
     lock = Lock(proxy.url, "job")
     assert not lock.locked()
     sessions = database.sessions()

@@ -28,11 +28,11 @@ from tests.support.clients import eventually
 from tests.support.databases import PostgreSQL
 from tests.support.docs import blocks
 
-ODD = "Lo\"c`k's %s {0} :a\\;é--redbolt_locks"
+UNUSUAL_SCHEMA = "Lo\"c`k's %s {0} :a\\;é--redbolt_locks"
 
 
 @pytest.fixture(autouse=True)
-def new_process(database):
+def reset_process_state(database):
     """Forget the connections and the tables of earlier tests."""
     redbolt.close()
     table._history_of.cache_clear()
@@ -40,22 +40,22 @@ def new_process(database):
 
 @pytest.fixture
 def make_schema(database):
-    """Creates a schema that the user may write, and returns its name in SQL."""
-    made = []
+    """Return a function that creates a writable schema and returns its quoted name."""
+    schemas = []
 
     def make(name):
-        mark = "`" if database.kind == "mysql" else '"'
-        made.append(mark + name.replace(mark, mark * 2) + mark)
-        database.admin(f"CREATE SCHEMA {made[-1]}")
-        place = "*.*" if database.kind == "mysql" else f"SCHEMA {made[-1]}"
-        database.admin(f"GRANT ALL ON {place} TO shop")
-        return made[-1]
+        quote_mark = "`" if database.kind == "mysql" else '"'
+        schemas.append(quote_mark + name.replace(quote_mark, quote_mark * 2) + quote_mark)
+        database.admin(f"CREATE SCHEMA {schemas[-1]}")
+        grant_target = "*.*" if database.kind == "mysql" else f"SCHEMA {schemas[-1]}"
+        database.admin(f"GRANT ALL ON {grant_target} TO shop")
+        return schemas[-1]
 
     yield make
     database.end_sessions()
-    for schema in made:
+    for schema in schemas:
         database.admin(f"DROP SCHEMA {schema}" + ("" if database.kind == "mysql" else " CASCADE"))
-    if made and database.kind == "mysql":
+    if schemas and database.kind == "mysql":
         database.admin("REVOKE ALL ON *.* FROM shop")
         database.admin("GRANT ALL ON shop.* TO shop")  # MySQL has revoked that too
 
@@ -64,7 +64,7 @@ def warnings(caplog):
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-def cycle(url, **options):
+def lock_once(url, **options):
     with Lock(url, "chair", **options):
         pass
 
@@ -83,27 +83,29 @@ def on_postgresql(test):
 # ---- schema= ----
 
 
-def test_every_call_takes_a_schema_whose_name_stays_text(database, make_schema, caplog):
-    in_sql = make_schema(ODD)
+def test_every_api_accepts_a_schema_name_with_special_characters(database, make_schema, caplog):
+    quoted_schema = make_schema(UNUSUAL_SCHEMA)
     url = database.url
-    servers = redbolt.connect(url, schema=ODD)
+    servers = redbolt.connect(url, schema=UNUSUAL_SCHEMA)
 
     def held():
-        rows = database.admin(f"SELECT name FROM {in_sql}.redbolt_locks WHERE token <> '' ORDER BY name")
+        rows = database.admin(
+            f"SELECT name FROM {quoted_schema}.redbolt_locks WHERE token <> '' ORDER BY name"
+        )
         return b" ".join(name for (name,) in rows).decode()
 
     async def in_task():
-        async with redbolt.asyncio.sql.Lock(url, "task", schema=ODD):
+        async with redbolt.asyncio.sql.Lock(url, "task", schema=UNUSUAL_SCHEMA):
             return held()
 
     for lock in (
-        Lock(url, "a", schema=ODD),
-        Lock(f"{url}?schema={quote(ODD)}", "a"),
-        Lock(f"{url}?schema=other", "a", schema=ODD),
+        Lock(url, "a", schema=UNUSUAL_SCHEMA),
+        Lock(f"{url}?schema={quote(UNUSUAL_SCHEMA)}", "a"),
+        Lock(f"{url}?schema=other", "a", schema=UNUSUAL_SCHEMA),
         Lock(servers, "a"),
-        ReentrantLock(url, "a", schema=ODD),
+        ReentrantLock(url, "a", schema=UNUSUAL_SCHEMA),
         servers.multi_lock("a"),
-        redbolt.connect(url).multi_lock("a", schema=ODD),
+        redbolt.connect(url).multi_lock("a", schema=UNUSUAL_SCHEMA),
         pickle.loads(pickle.dumps(servers.lock("a"))),
         pickle.loads(pickle.dumps(servers)).reentrant_lock("a"),
     ):
@@ -111,28 +113,30 @@ def test_every_call_takes_a_schema_whose_name_stays_text(database, make_schema, 
             assert held() == "a"
 
     assert asyncio.run(in_task()) == "task"
-    assert redbolt.locked(url, "call", schema=ODD)(held)() == servers.locked("call")(held)() == "call"
-    assert redbolt.once(url, "job", every="1h", schema=ODD)(held)() == "job"
+    assert (
+        redbolt.locked(url, "call", schema=UNUSUAL_SCHEMA)(held)() == servers.locked("call")(held)() == "call"
+    )
+    assert redbolt.once(url, "job", every="1h", schema=UNUSUAL_SCHEMA)(held)() == "job"
     assert servers.once("daily", every="24h")(held)() == "daily"
-    with redbolt.leader(url, "boss", schema=ODD), servers.leader("chief"):
+    with redbolt.leader(url, "boss", schema=UNUSUAL_SCHEMA), servers.leader("chief"):
         eventually(lambda: held() == "boss chief", 20)
 
     with servers.lock("a"):
-        assert admin.who(url, "a", schema=ODD)[0].kind == admin.who(servers, "a")[0].kind == "lock"
-        assert [one.name for one in admin.ls(url, schema=ODD)] == ["a"]
-    assert admin.reset(url, "job", schema=ODD)
+        assert admin.who(url, "a", schema=UNUSUAL_SCHEMA)[0].kind == admin.who(servers, "a")[0].kind == "lock"
+        assert [one.name for one in admin.ls(url, schema=UNUSUAL_SCHEMA)] == ["a"]
+    assert admin.reset(url, "job", schema=UNUSUAL_SCHEMA)
 
     assert not sqlalchemy.inspect(engine_of(database)).has_table("redbolt_locks")
     assert not warnings(caplog)
 
 
-def test_verify_and_the_upkeep_use_the_schema(database, make_schema):
-    in_sql = make_schema(ODD)
-    with Lock(database.url, "old", schema=ODD):
+def test_verify_renewal_and_sweep_use_the_schema(database, make_schema):
+    quoted_schema = make_schema(UNUSUAL_SCHEMA)
+    with Lock(database.url, "old", schema=UNUSUAL_SCHEMA):
         pass
-    database.admin(f"UPDATE {in_sql}.redbolt_locks SET expires = 0")
+    database.admin(f"UPDATE {quoted_schema}.redbolt_locks SET expires = 0")
 
-    with Lock(database.url, "chair", schema=ODD) as lock:
+    with Lock(database.url, "chair", schema=UNUSUAL_SCHEMA) as lock:
         with closing(database.connect()) as connection:
             lock.verify(connection)
             connection.commit()
@@ -145,22 +149,23 @@ def test_verify_and_the_upkeep_use_the_schema(database, make_schema):
         assert row.run(renew, until_ns, token=lock.holder().token, length=10**8)
         [(old,)] = row.database.run(row.statements.stale, {"id": b""}, until_ns)
         row.database.run(row.statements.delete.format(ids="%(id)s"), {"id": old}, until_ns)
-    assert database.admin(f"SELECT count(*) FROM {in_sql}.redbolt_locks") == [(1,)]
+    assert database.admin(f"SELECT count(*) FROM {quoted_schema}.redbolt_locks") == [(1,)]
 
 
-def test_the_command_takes_a_schema(database, make_schema):
-    make_schema(ODD)
+def test_cli_accepts_a_schema(database, make_schema):
+    make_schema(UNUSUAL_SCHEMA)
 
-    def command(*words, node=database.url):
-        return CliRunner().invoke(cli, [words[0], "--node", node, *words[1:]])
+    def command(*arguments, node=database.url):
+        return CliRunner().invoke(cli, [arguments[0], "--node", node, *arguments[1:]])
 
-    lock = Lock(database.url, "chair", schema=ODD)
+    lock = Lock(database.url, "chair", schema=UNUSUAL_SCHEMA)
     assert lock.acquire()
-    assert command("who", "chair", node=f"{database.url}?schema={quote(ODD)}").exit_code == 0
-    run = ["run", "--node", database.url, "--schema", ODD, "--no-wait", "chair", "true"]
-    assert subprocess.run([sys.executable, "-m", "redbolt", *run]).returncode == 75  # it takes over signals
-    assert json.loads(command("ls", "--json", "--schema", ODD).stdout)["name"] == "chair"
-    assert command("unlock", "chair", "-y", "--schema", ODD).exit_code == 0
+    assert command("who", "chair", node=f"{database.url}?schema={quote(UNUSUAL_SCHEMA)}").exit_code == 0
+    run = ["run", "--node", database.url, "--schema", UNUSUAL_SCHEMA, "--no-wait", "chair", "true"]
+    # `run` installs signal handlers, so it needs its own process.
+    assert subprocess.run([sys.executable, "-m", "redbolt", *run]).returncode == 75
+    assert json.loads(command("ls", "--json", "--schema", UNUSUAL_SCHEMA).stdout)["name"] == "chair"
+    assert command("unlock", "chair", "-y", "--schema", UNUSUAL_SCHEMA).exit_code == 0
     assert not lock.owned()
 
     assert "must not be empty" in command("ls", "--schema", "").output
@@ -180,7 +185,7 @@ def test_a_wrong_schema_is_refused(database):
     with pytest.raises(TypeError, match="schema is for"):
         admin.who(f"redis://127.0.0.1:{database.port}", "chair", schema="locks")
     with pytest.raises(SetupError, match="in the schema 'absent' is missing, and cannot be created"):
-        cycle(database.url, schema="absent")
+        lock_once(database.url, schema="absent")
 
 
 # ---- two tables ----
@@ -190,16 +195,16 @@ def test_a_wrong_schema_is_refused(database):
 def test_a_second_table_on_another_search_path_is_reported_once(database, make_schema, caplog):
     make_schema("worker")
     worker_url = f"{database.url}?options=-csearch_path%3Dworker"
-    cycle(database.url)
+    lock_once(database.url)
     assert not warnings(caplog)
 
-    cycle(worker_url)
+    lock_once(worker_url)
     redbolt.close()
-    cycle(worker_url)
+    lock_once(worker_url)
     [warning] = warnings(caplog)
     assert "uses the one in 'worker', and its locks do not exclude those in 'public'" in warning
 
-    cycle(database.url)
+    lock_once(database.url)
     assert "uses the one in 'public'" in warnings(caplog)[1]
 
     with Lock(database.url, "chair"):
@@ -209,37 +214,37 @@ def test_a_second_table_on_another_search_path_is_reported_once(database, make_s
 
 def test_a_new_table_beside_the_default_one_is_reported(database, make_schema, caplog):
     make_schema("locks")
-    cycle(database.url)
-    cycle(database.url, schema="locks")
+    lock_once(database.url)
+    lock_once(database.url, schema="locks")
     [warning] = warnings(caplog)
     assert "uses the one in 'locks'" in warning
 
 
-# ---- a vanished table ----
+# ---- a dropped table ----
 
 
 @pytest.mark.parametrize("is_connected", [True, False])
-def test_a_vanished_table_is_reported(database, caplog, is_connected):
-    cycle(database.url)
+def test_dropped_table_logs_a_warning(database, caplog, is_connected):
+    lock_once(database.url)
     assert not warnings(caplog)
     if not is_connected:
         redbolt.close()
 
     database.admin("DROP TABLE redbolt_locks")
-    cycle(database.url)
+    lock_once(database.url)
     [warning] = warnings(caplog)
     assert "redbolt_locks has vanished" in warning
 
 
 @on_postgresql
-def test_a_table_that_somebody_else_has_created_again_is_reported(database, caplog):
-    cycle(database.url)
+def test_table_recreated_by_another_process_logs_a_warning(database, caplog):
+    lock_once(database.url)
     redbolt.close()
     database.admin("DROP TABLE redbolt_locks")
-    cycle(f"{database.url}?application_name=other")
+    lock_once(f"{database.url}?application_name=other")
     assert not warnings(caplog)
 
-    cycle(database.url)
+    lock_once(database.url)
     assert "has vanished" in warnings(caplog)[0]
 
 
@@ -258,7 +263,7 @@ def test_the_recipe_keeps_alembic_from_dropping_the_table(database):
             changes = compare_metadata(environment.get_context(), models)
         return {change[1].name for change in changes if change[0] == "remove_table"}
 
-    cycle(database.url)
+    lock_once(database.url)
     database.admin("CREATE TABLE stock (amount int)")
     usually_dropped = dropped(configure_as_usual)
     assert {"redbolt_locks", "stock"} <= usually_dropped
@@ -278,7 +283,7 @@ def test_leases_and_jobs_survive_a_crash_without_synchronous_commit(database):
             server.start()
             redbolt.close()
 
-        cycle(server.url)
+        lock_once(server.url)
         for name in ("chair", "a new row"):
             lock = Lock(server.url, name, 600)
             assert lock.acquire()
@@ -292,11 +297,11 @@ def test_leases_and_jobs_survive_a_crash_without_synchronous_commit(database):
 
 @pytest.mark.optional
 @pytest.mark.parametrize("database", ["mariadb"], indirect=True)
-def test_a_log_that_a_crash_of_mysql_can_lose_is_reported(database, caplog):
+def test_non_durable_innodb_flush_setting_logs_a_warning(database, caplog):
     [(before,)] = database.admin("SELECT @@innodb_flush_log_at_trx_commit")
     database.admin("SET GLOBAL innodb_flush_log_at_trx_commit = 0")
     try:
-        cycle(database.url)
+        lock_once(database.url)
     finally:
         database.admin(f"SET GLOBAL innodb_flush_log_at_trx_commit = {before}")
     [warning] = warnings(caplog)

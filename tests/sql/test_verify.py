@@ -22,61 +22,61 @@ from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
 
 
-def is_kept_out(database, name="stock"):
-    """Whether a successor is refused although the lease has expired. It waits for no transaction."""
+def is_acquire_refused(database, name="stock"):
+    """Return whether a non-blocking acquire is refused. The attempt never waits for a transaction."""
     lock = Lock(database.url, name)
     return not lock.acquire(blocking=False) or bool(lock.release())
 
 
 def expire(database):
-    """As if the holder had been paused: the server's clock cannot be moved."""
+    """Let the lease expire as if its holder were paused. The server's clock cannot be moved."""
     redbolt.close()  # ends the renewal
     eventually(lambda: not Lock(database.url, "stock").locked(), 20)
 
 
 @pytest.mark.timing
-def test_no_successor_enters_before_the_commit(database):
+def test_verify_blocks_other_callers_until_the_commit_despite_lease_expiry(database):
     lock = Lock(database.url, "stock", 2)
     with closing(database.connect()) as connection:
         assert lock.acquire()
         with timing_check(redbolt.LockLost):
             lock.verify(connection)
         expire(database)
-        assert is_kept_out(database)
+        assert is_acquire_refused(database)
         with timing_check():
-            assert not is_kept_out(database, "another")
+            assert not is_acquire_refused(database, "another")
         connection.commit()
         with timing_check():
-            assert not is_kept_out(database)
+            assert not is_acquire_refused(database)
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ"])
-def test_a_holder_with_a_successor_is_refused_even_if_its_snapshot_is_older(database, level):
+def test_verify_detects_a_takeover_even_from_an_older_snapshot(database, level):
     lock = Lock(database.url, "stock")
     with closing(database.connect()) as connection, closing(connection.cursor()) as cursor:
         assert lock.acquire()
         cursor.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
         cursor.execute("SELECT * FROM redbolt_locks")
-        database.admin("UPDATE redbolt_locks SET expires = 0")  # the holder's clock does not show it
-        assert not is_kept_out(database)
+        database.admin("UPDATE redbolt_locks SET expires = 0")  # the holder still considers its lease valid
+        assert not is_acquire_refused(database)
         with pytest.raises(LockLost, match="gone from the database"):
             lock.verify(connection)
         assert lock.lost.is_set()
 
 
 @pytest.mark.gate
-def test_a_release_before_the_commit_takes_effect_with_it(database):
+def test_release_after_verify_takes_effect_at_the_commit(database):
     with closing(database.connect()) as connection:
         with MultiLock(Lock(database.url, "stock"), Lock(database.url, "lamp")) as both:
             both.verify(connection)
-        assert is_kept_out(database)
-        assert is_kept_out(database, "lamp")
+        assert is_acquire_refused(database)
+        assert is_acquire_refused(database, "lamp")
         connection.commit()
-    eventually(lambda: not is_kept_out(database), 10)
+    eventually(lambda: not is_acquire_refused(database), 10)
 
 
-def test_a_call_that_would_protect_nothing_is_an_error(database):
+def test_verify_raises_without_the_lock_or_outside_a_transaction(database):
     lock = Lock(database.url, "stock")
     with closing(database.connect(autocommit=True)) as connection:
         with pytest.raises(LockNotOwned):
@@ -93,7 +93,7 @@ def test_a_call_that_would_protect_nothing_is_an_error(database):
 
 @pytest.mark.optional
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-def test_a_pool_is_refused_and_its_connections_are_not(database):
+def test_verify_rejects_a_pool_but_accepts_its_connections(database):
     async def main():
         lock = redbolt.asyncio.sql.Lock(database.url, "stock")
         async with asyncpg.create_pool(database.url, min_size=1) as pool, lock:
@@ -108,7 +108,7 @@ def test_a_pool_is_refused_and_its_connections_are_not(database):
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-def test_the_database_is_asked_if_a_wrapper_hides_the_transaction(database, autocommit):
+def test_verify_detects_autocommit_behind_a_connection_wrapper(database, autocommit):
     with closing(database.connect(autocommit=autocommit)) as connection, Lock(database.url, "stock") as lock:
         wrapper = SimpleNamespace(cursor=connection.cursor)
         with pytest.raises(LockError, match="inside a transaction") if autocommit else nullcontext():
@@ -118,7 +118,7 @@ def test_the_database_is_asked_if_a_wrapper_hides_the_transaction(database, auto
 
 @pytest.mark.optional
 @pytest.mark.parametrize("database", ["mariadb"], indirect=True)
-def test_snapshot_isolation_refuses_only_a_holder_with_a_successor(database):
+def test_verify_under_snapshot_isolation_tolerates_a_renewal_but_not_a_takeover(database):
     found = database.admin("SHOW GLOBAL VARIABLES LIKE 'innodb_snapshot_isolation'")
     if not found:
         pytest.skip("this MySQL or MariaDB version has no innodb_snapshot_isolation")
@@ -136,7 +136,7 @@ def test_snapshot_isolation_refuses_only_a_holder_with_a_successor(database):
 
             cursor.execute("SELECT * FROM redbolt_locks")
             database.admin("UPDATE redbolt_locks SET expires = 0")
-            assert not is_kept_out(database)
+            assert not is_acquire_refused(database)
             with pytest.raises(LockLost, match="gone from the database"):
                 lock.verify(connection)
     finally:
@@ -148,7 +148,7 @@ def url_for(database, drivers):
 
 
 @pytest.mark.parametrize("drivers", [("psycopg", "pymysql"), ("psycopg2", "pymysql")])
-def test_an_engine_gives_its_settings_and_hooks_while_its_pool_is_exhausted(database, drivers):
+def test_lock_uses_engine_settings_and_hooks_but_not_its_exhausted_pool(database, drivers):
     url = url_for(database, drivers).replace("secret", "from-the-hook")
     engine = sqlalchemy.create_engine(url, pool_size=1, max_overflow=0, pool_timeout=0.01)
     sqlalchemy.event.listen(engine, "do_connect", lambda *given: given[3].update(password="secret"))
@@ -165,8 +165,8 @@ def test_an_engine_gives_its_settings_and_hooks_while_its_pool_is_exhausted(data
 def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
     async def with_drivers(lock):
         if database.kind == "mysql":
-            login = {"user": "shop", "password": "secret", "db": "shop"}
-            async with aiomysql.connect("127.0.0.1", port=database.port, **login) as connection:
+            credentials = {"user": "shop", "password": "secret", "db": "shop"}
+            async with aiomysql.connect("127.0.0.1", port=database.port, **credentials) as connection:
                 return await lock.verify(connection)
         async with await psycopg.AsyncConnection.connect(database.url) as connection:
             await lock.verify(connection)
@@ -186,13 +186,13 @@ def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
         async with AsyncSession(engine) as session:
             async with redbolt.asyncio.connect(engine).multi_lock("stock") as locks:
                 await locks.verify(session)
-            assert is_kept_out(database)
+            assert is_acquire_refused(database)
         await engine.dispose()
 
     asyncio.run(main())
 
 
-DJANGO = """
+DJANGO_PROGRAM = """
 import sys, django, pymysql, redbolt
 from django.conf import settings
 from django.db import connection, transaction
@@ -211,8 +211,8 @@ with redbolt.connect(connection).lock("stock") as lock:
 """
 
 
-def test_django_gives_its_settings(database):
+def test_lock_and_verify_accept_a_django_connection(database):
     output = subprocess.check_output(
-        [sys.executable, "-c", DJANGO, database.kind, str(database.port)], text=True
+        [sys.executable, "-c", DJANGO_PROGRAM, database.kind, str(database.port)], text=True
     )
     assert output.startswith("ran\nverify() protects nothing")

@@ -15,10 +15,10 @@ def database(request):
 
 @pytest.fixture
 def shop(api, forced_engine, valkey, tmp_path):
-    from tests.until_commit.sessions import Shop, end_stranded_closes  # Windows tests have no SQLAlchemy
+    from tests.until_commit.sessions import Shop, cancel_stuck_close_tasks  # Windows tests have no SQLAlchemy
 
-    made = Shop(api, valkey, f"sqlite:///{tmp_path}/shop")
-    with made.runner:
-        yield made
-        made.run(made.session.close())
-        made.run(end_stranded_closes())
+    shop = Shop(api, valkey, f"sqlite:///{tmp_path}/shop")
+    with shop.runner:
+        yield shop
+        shop.run(shop.session.close())
+        shop.run(cancel_stuck_close_tasks())

@@ -69,7 +69,7 @@ def setUpModule():
     sql("CREATE TABLE orders (id int)")
 
 
-class InAtomic:
+class CommonCases:
     """These cases behave the same in production and inside a TestCase."""
 
     def setUp(self):
@@ -83,7 +83,7 @@ class InAtomic:
             assert is_locked()
         assert (orders(), is_locked(), lease.held) == (2, False, False)
 
-    def test_rollback_releases(self):
+    def test_rollback_releases_the_lock(self):
         with atomic():
             buy()
             transaction.set_rollback(True)
@@ -120,14 +120,14 @@ class InAtomic:
         assert (type(copy), copy.lock_name, str(copy)) == (redbolt.LockLost, "item", str(caught.value))
         eventually(lambda: not is_locked())
 
-    def test_plain_block_warns_and_names_the_function(self):
+    def test_plain_with_block_in_atomic_warns_and_suggests_hold_until_commit(self):
         threading.current_thread().name = self.id()  # the check runs once for each thread name and line
         with self.assertLogs("redbolt") as logs, atomic(), redbolt.Lock(URL, "item"):
             pass
         assert "hold_until_commit" in logs.output[0]
 
 
-class InTestCase(InAtomic, TestCase):
+class InTestCase(CommonCases, TestCase):
     def _fixture_teardown(self):
         super()._fixture_teardown()
         assert not is_locked()
@@ -139,7 +139,7 @@ class InTestCase(InAtomic, TestCase):
         assert (is_locked(), is_locked("other")) == (True, False)
 
 
-class InProduction(InAtomic, unittest.TestCase):
+class InProduction(CommonCases, unittest.TestCase):
     def tearDown(self):
         assert not is_locked()
         assert not {"commit", "rollback", "close", "_redbolt_locks"} & vars(connections["default"]).keys()
@@ -293,7 +293,7 @@ class InProduction(InAtomic, unittest.TestCase):
                 buy()
         assert orders() == 0
 
-    def test_manual_transaction_holds_beyond_atomic(self):
+    def test_manual_transaction_keeps_the_lock_after_atomic_exits(self):
         transaction.set_autocommit(False)
         self.addCleanup(transaction.set_autocommit, True)
         with atomic():

@@ -26,7 +26,7 @@ class Order(Base):
 
 
 class Shop:
-    """A session of either kind. Each awaited call runs in a task of its own."""
+    """Wraps a Session or an AsyncSession. Each awaited call runs in its own task."""
 
     def __init__(self, api, valkey, url, pooled=False, **options):
         self.url, self.runner = valkey.url, asyncio.Runner()
@@ -68,7 +68,7 @@ class Shop:
             return connection.scalar(sa.text("SELECT count(*) FROM orders"))
 
 
-async def end_stranded_closes():
+async def cancel_stuck_close_tasks():
     """If SQLAlchemy is cancelled while it closes a connection, it stops aiosqlite's thread. Its closing task
     may then wait for that thread forever, and survive the single cancellation at the loop's shutdown.
     """

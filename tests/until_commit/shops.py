@@ -11,30 +11,30 @@ import redbolt.asyncio
 from tests.support.clients import SLACK, eventually, raw
 from tests.until_commit.settings import django_database, sqlalchemy_url
 
-LOCKS, DATABASE = os.environ["SHOP_LOCKS"], os.environ["SHOP_DATABASE"]
+REDIS_URL, DATABASE = os.environ["SHOP_LOCKS"], os.environ["SHOP_DATABASE"]
 READ = "SELECT available FROM items"
-RENDERING = 0.01  # seconds between the sale and the commit
+RENDER_DELAY = 0.01  # seconds between the sale and the commit
 urlpatterns = []
 
 
 def new_lock(api):
-    return api.Lock(LOCKS, "item", timeout=2 * SLACK, blocking_timeout=60)
+    return api.Lock(REDIS_URL, "item", timeout=2 * SLACK, blocking_timeout=60)
 
 
-def writes(available, fault):
-    """The statements of a sale. A worker that is killed or paused meets its fault here, after the read."""
+def sale_statements(available, fault):
+    """Return the statements of a sale. A kill or pause fault is injected here, after the read."""
     if fault in ("killed", "paused"):
-        token = raw(LOCKS, "GET", "item")
-        raw(LOCKS, "SET", fault, available)
+        token = raw(REDIS_URL, "GET", "item")
+        raw(REDIS_URL, "SET", fault, available)
         if fault == "killed":
             os.kill(os.getpid(), signal.SIGKILL)
-        eventually(lambda: raw(LOCKS, "GET", "item") != token, 30)
+        eventually(lambda: raw(REDIS_URL, "GET", "item") != token, 30)
     sale = [f"UPDATE items SET available = {available - 1}", f"INSERT INTO orders VALUES ('{fault}')"]
     return sale if available else []
 
 
 def render(fault):
-    time.sleep(RENDERING)
+    time.sleep(RENDER_DELAY)
     if fault == "declined":
         raise ValueError("the payment was declined")
 
@@ -52,7 +52,7 @@ def django_app():
         lock = new_lock(redbolt)
         with lock if style == "with" else nullcontext(hold_until_commit(lock)), connection.cursor() as cursor:
             cursor.execute(READ)
-            for statement in writes(cursor.fetchone()[0], fault):
+            for statement in sale_statements(cursor.fetchone()[0], fault):
                 cursor.execute(statement)
         render(fault)
         return HttpResponse()
@@ -91,7 +91,7 @@ def fastapi_app():
     def buy(style: str, fault: str, session: Annotated[Session, Depends(open_session)]):
         lock = new_lock(redbolt)
         with lock if style == "with" else nullcontext(hold_until_commit(lock, session)):
-            for statement in writes(session.scalar(text(READ)), fault):
+            for statement in sale_statements(session.scalar(text(READ)), fault):
                 session.execute(text(statement))
         render(fault)
 
@@ -101,7 +101,9 @@ def fastapi_app():
     ):
         lock = new_lock(redbolt.asyncio)
         async with lock if style == "with" else nullcontext(await async_hold(lock, session)):
-            for statement in await asyncio.to_thread(writes, await session.scalar(text(READ)), fault):
+            for statement in await asyncio.to_thread(
+                sale_statements, await session.scalar(text(READ)), fault
+            ):
                 await session.execute(text(statement))
         await asyncio.to_thread(render, fault)
 

@@ -25,14 +25,14 @@ class SoftTimeLimitExceededError(Exception):
     """Like Celery's, which a signal handler raises wherever the task is."""
 
 
-def driver(shop, method, effect):
+def patch_driver(shop, method, effect):
     return patch.object(shop.sync_session.bind.dialect, method, side_effect=effect)
 
 
 @pytest.mark.parametrize("error", [asyncio.CancelledError, SoftTimeLimitExceededError, TimeoutError])
 def test_interrupted_commit_leaves_the_lock_to_expire(shop, error, caplog):
     lease = shop.buy()
-    with driver(shop, "do_commit", error), pytest.raises(error):
+    with patch_driver(shop, "do_commit", error), pytest.raises(error):
         shop.commit()
     shop.run(shop.session.close())
     assert shop.is_locked()
@@ -44,7 +44,7 @@ def test_driver_timeout_that_is_not_a_disconnect_leaves_the_lock_to_expire(shop)
     shop.buy()
     shop.run(shop.session.flush())
     timeout = sqlite3.OperationalError("timed out")
-    with driver(shop, "do_commit", timeout), driver(shop, "do_rollback", timeout):
+    with patch_driver(shop, "do_commit", timeout), patch_driver(shop, "do_rollback", timeout):
         with pytest.raises(sa.exc.OperationalError):
             shop.commit()
     assert shop.is_locked()
@@ -56,12 +56,12 @@ def test_sqlstate_for_an_unknown_outcome_leaves_the_lock_to_expire(shop, attribu
     shop.buy()
     error = sqlite3.OperationalError("the commit failed")
     setattr(error, attribute, sqlstate)
-    with driver(shop, "do_commit", error), pytest.raises(sa.exc.OperationalError):
+    with patch_driver(shop, "do_commit", error), pytest.raises(sa.exc.OperationalError):
         shop.commit()
     assert shop.is_locked() == (sqlstate != "40001")
 
 
-def call_from_elsewhere(shop, method):
+def call_concurrently(shop, method):
     """Call a method of the session in another thread or task, from code that SQLAlchemy runs."""
     if shop.api is not redbolt:
         return await_result(asyncio.ensure_future(getattr(shop.session, method)()))
@@ -71,17 +71,17 @@ def call_from_elsewhere(shop, method):
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("method", ["close", "invalidate", "rollback", "commit"])
-def test_refused_call_during_the_commit_leaves_the_release_to_that_commit(shop, method):
+def test_concurrent_session_call_during_the_commit_does_not_release_the_lock(shop, method):
     lease = shop.buy()
     do_commit = shop.sync_session.bind.dialect.do_commit
 
     def slow_commit(connection):
         with pytest.raises(sa.exc.IllegalStateChangeError):
-            call_from_elsewhere(shop, method)
+            call_concurrently(shop, method)
         assert (shop.is_locked(), lease.held) == (True, True)
         do_commit(connection)
 
-    with driver(shop, "do_commit", slow_commit):
+    with patch_driver(shop, "do_commit", slow_commit):
         shop.commit()
     assert (shop.orders(), shop.is_locked()) == (1, False)
 
@@ -89,7 +89,7 @@ def test_refused_call_during_the_commit_leaves_the_release_to_that_commit(shop, 
 def test_refused_close_while_the_session_connects_keeps_the_lock_without_renewal(shop):
     def close(*_):
         with pytest.raises(sa.exc.IllegalStateChangeError):
-            call_from_elsewhere(shop, "close")
+            call_concurrently(shop, "close")
 
     lease = shop.hold()
     sa.event.listen(shop.sync_session, "after_begin", close, once=True)
@@ -99,7 +99,7 @@ def test_refused_close_while_the_session_connects_keeps_the_lock_without_renewal
     assert (shop.orders(), shop.is_locked()) == (1, False)
 
 
-def test_rejected_commit_releases(shop, caplog):
+def test_rejected_commit_releases_the_lock(shop, caplog):
     shop.hold()
     for statement in (
         "PRAGMA foreign_keys = ON",
@@ -114,7 +114,7 @@ def test_rejected_commit_releases(shop, caplog):
 
 
 @pytest.mark.parametrize("cause", ["listener", "invalidated"])
-def test_failure_before_the_commit_is_sent_releases(shop, cause):
+def test_failure_before_the_commit_is_sent_releases_the_lock(shop, cause):
     shop.hold()
     if cause == "listener":
         sa.event.listen(shop.sync_session.bind, "commit", lambda _: 1 / 0)
@@ -126,7 +126,7 @@ def test_failure_before_the_commit_is_sent_releases(shop, cause):
     assert not shop.is_locked()
 
 
-def test_failure_after_the_commit_releases(shop):
+def test_failure_after_the_commit_releases_the_lock(shop):
     shop.buy()
     sa.event.listen(shop.sync_session, "after_commit", lambda _: 1 / 0)
     with pytest.raises(ZeroDivisionError):
@@ -158,14 +158,14 @@ def test_cancelled_commit_gets_two_seconds_to_finish(shop, clock, library, hangs
             with pytest.raises(asyncio.CancelledError):
                 await shop.session.commit()
 
-    with driver(shop, "do_commit", slow_commit):
+    with patch_driver(shop, "do_commit", slow_commit):
         shop.run(request())
     assert (shop.orders(), lease.held) == (not hangs, hangs)
     eventually(lambda: shop.is_locked() == hangs)
 
 
 @only_tasks
-def test_event_loop_goes_idle_while_a_commit_outlasts_a_cancellation_by_anyio(shop):
+def test_event_loop_does_not_spin_while_a_commit_cancelled_by_anyio_finishes(shop):
     shop.buy()
     do_commit = shop.sync_session.bind.dialect.do_commit
     scopes = []
@@ -189,7 +189,7 @@ def test_event_loop_goes_idle_while_a_commit_outlasts_a_cancellation_by_anyio(sh
             scopes.append(scope)
             await shop.session.commit()
 
-    with driver(shop, "do_commit", slow_commit):
+    with patch_driver(shop, "do_commit", slow_commit):
         shop.run(request())
     assert (shop.orders(), scopes[0].cancelled_caught) == (1, True)
 
@@ -234,7 +234,9 @@ def pooled_url():
 @pytest.mark.optional
 @pytest.mark.gate
 @pytest.mark.parametrize("twophase", [False, True])
-def test_commit_on_a_reserved_connection_behind_pgbouncer(api, forced_engine, valkey, pooled_url, twophase):
+def test_commit_behind_pgbouncer_frees_the_lock_and_the_reserved_connection(
+    api, forced_engine, valkey, pooled_url, twophase
+):
     shop = Shop(api, valkey, sqlalchemy_url(pooled_url), pooled=True, twophase=twophase)
     pool = shop.sync_session.bind.pool
     pools._state_of(pool).note_awaited(redbolt.Lock(valkey.url, "book"))
@@ -252,7 +254,7 @@ def test_commit_on_a_reserved_connection_behind_pgbouncer(api, forced_engine, va
 
         buy_cart()
         error = shop.sync_session.bind.dialect.loaded_dbapi.OperationalError("rejected")
-        with driver(shop, "do_commit_twophase" if twophase else "do_commit", error):
+        with patch_driver(shop, "do_commit_twophase" if twophase else "do_commit", error):
             with pytest.raises(sa.exc.OperationalError):
                 shop.commit()
         assert shop.is_locked() == twophase  # a prepared transaction can still be committed

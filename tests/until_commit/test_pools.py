@@ -1,4 +1,8 @@
-"""Waiters that have connections do not keep the holder from getting one."""
+"""Waiters that have pool connections do not keep the holder from getting a connection.
+
+A `member` queries before it locks, and so waits with a connection. A `guest` locks first. A `cart` takes
+several locks, and a `page` only queries.
+"""
 
 import sqlite3
 from contextlib import ExitStack
@@ -49,13 +53,13 @@ class Buyer:
 def sql_engine(actors, tmp_path):
     options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 10, "pool_pre_ping": True}
     if actors.api == "threads":
-        made = sa.create_engine(f"sqlite:///{tmp_path}/shop", **options)
+        engine = sa.create_engine(f"sqlite:///{tmp_path}/shop", **options)
     else:
         url = f"sqlite+aiosqlite:///{tmp_path}/shop"
-        made = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **options)
-    yield made
-    assert made.pool.checkedout() == 0
-    actors.do(made.dispose)
+        engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **options)
+    yield engine
+    assert engine.pool.checkedout() == 0
+    actors.do(engine.dispose)
 
 
 @pytest.fixture
@@ -94,7 +98,7 @@ def test_waiter_that_has_not_queried_takes_no_connection(new_buyer, sql_engine):
 
 
 @pytest.mark.parametrize("member_locks", [False, True])
-def test_first_holder_gives_way_to_a_waiter_that_has_the_last_connection(new_buyer, sql_engine, member_locks):
+def test_holder_yields_the_lock_to_a_waiter_that_has_the_last_connection(new_buyer, sql_engine, member_locks):
     member, guest = new_buyer(), new_buyer()
     member.query()
     holding = guest.hold()
@@ -112,7 +116,7 @@ def test_first_holder_gives_way_to_a_waiter_that_has_the_last_connection(new_buy
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-def test_first_lock_is_awaited_without_a_connection_after_a_member_has_waited(new_buyer, sql_engine):
+def test_first_lock_is_awaited_without_a_connection_even_after_a_connected_waiter(new_buyer, sql_engine):
     guest = new_buyer()
     waiting = guest.hold("busy")
     eventually(lambda: guest.lock._wait_queue.waiters)
@@ -121,7 +125,7 @@ def test_first_lock_is_awaited_without_a_connection_after_a_member_has_waited(ne
     assert waiting.result(10).held
 
 
-def test_timeout_after_giving_way_returns_the_connection(new_buyer, sql_engine, valkey):
+def test_timeout_after_yielding_the_lock_returns_the_connection(new_buyer, sql_engine, valkey):
     member, guest = new_buyer(), new_buyer()
     member.query()
     holding = guest.hold(timeout=0)
@@ -136,16 +140,14 @@ def test_timeout_after_giving_way_returns_the_connection(new_buyer, sql_engine, 
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-def test_holder_of_a_lock_that_members_have_waited_for_connects_although_the_pool_is_idle(
-    new_buyer, sql_engine, valkey
-):
+def test_holder_reserves_a_connection_if_the_lock_has_had_connected_waiters(new_buyer, sql_engine, valkey):
     raw(valkey, "DEL", "busy")
     new_buyer().hold("busy").result(10)
     assert sql_engine.pool.checkedout() == 1
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-def test_cart_that_has_connected_as_a_precaution_makes_no_holder_release(new_buyer, sql_engine):
+def test_waiter_with_only_a_reserved_connection_does_not_make_holders_yield(new_buyer, sql_engine):
     sql_engine.pool._max_overflow = 1
     cart = new_buyer()
     cart.hold("book").result(10)
@@ -156,7 +158,7 @@ def test_cart_that_has_connected_as_a_precaution_makes_no_holder_release(new_buy
     assert waiting.result(10).held
 
 
-def test_holder_in_the_pools_queue_gives_way_although_the_pool_has_room_again(new_buyer, sql_engine):
+def test_holder_waiting_for_the_pool_yields_even_if_the_pool_looks_free(new_buyer, sql_engine):
     member, guest = new_buyer(), new_buyer()
     member.query()
     holding = guest.hold()
@@ -168,7 +170,7 @@ def test_holder_in_the_pools_queue_gives_way_although_the_pool_has_room_again(ne
     assert holding.result(10).held
 
 
-def test_cart_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_engine, valkey):
+def test_session_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_engine, valkey):
     page, cart = new_buyer(), new_buyer()
     page.query()
     holding = cart.hold("book")
@@ -185,7 +187,7 @@ def test_cart_returns_its_unused_connection_before_its_next_lock(new_buyer, sql_
     assert waiting.result(10).held
 
 
-def test_session_closed_while_its_holder_waits_for_a_connection_keeps_nothing(new_buyer, sql_engine, actors):
+def test_session_closed_while_waiting_for_the_pool_keeps_no_lock_or_connection(new_buyer, sql_engine, actors):
     page, guest = new_buyer(), new_buyer()
     page.query()
     holding = guest.hold()
@@ -199,10 +201,12 @@ def test_session_closed_while_its_holder_waits_for_a_connection_keeps_nothing(ne
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-class TestCartThatConnectsBeforeItsSecondLock:
+class TestConnectionReservedBeforeSecondLock:
     @pytest.mark.parametrize("end", ["commit", "rollback", "close"])
     @pytest.mark.parametrize("queries", [False, True])
-    def test_connection_serves_the_transaction_and_ends_with_it(self, new_buyer, sql_engine, end, queries):
+    def test_reserved_connection_is_returned_when_the_transaction_ends(
+        self, new_buyer, sql_engine, end, queries
+    ):
         guest = new_buyer()
         lease = guest.hold_cart()
         assert sql_engine.pool.checkedout() == 1
@@ -225,7 +229,7 @@ class TestCartThatConnectsBeforeItsSecondLock:
         assert (transaction.close, transaction._connection_for_bind) == wrappers
         guest.query()
 
-    def test_ping_that_fails_on_a_live_connection_keeps_it(self, new_buyer, sql_engine):
+    def test_ping_error_on_a_live_connection_does_not_invalidate_it(self, new_buyer, sql_engine):
         guest, invalidated = new_buyer(), []
         sa.event.listen(sql_engine.pool, "invalidate", lambda *details: invalidated.append(details))
         guest.hold("book").result(10)
@@ -256,12 +260,12 @@ class TestCartThatConnectsBeforeItsSecondLock:
             guest.query()
         assert connections[-1] is not dead
 
-    def test_cart_at_repeatable_read_is_not_refused(self, new_buyer, sql_engine):
+    def test_second_lock_at_repeatable_read_is_not_refused(self, new_buyer, sql_engine):
         sql_engine.dialect.default_isolation_level = "REPEATABLE READ"
         guest = new_buyer()
         assert all(guest.hold(name).result(10).held for name in "ab")
         guest.query()
 
-    def test_session_that_binds_its_models_connects_too(self, new_buyer, sql_engine):
+    def test_session_with_per_model_binds_reserves_a_connection(self, new_buyer, sql_engine):
         new_buyer(binds={Order: sql_engine}).hold_cart()
         assert sql_engine.pool.checkedout() == 1

@@ -17,7 +17,7 @@ SHOPS = "tests.until_commit.shops"
 
 
 @contextmanager
-def serving(shop, valkey, database):
+def run_server(shop, valkey, database):
     """Start three workers on one socket, and yield its port. They finish their commits before they stop."""
     environment = {**os.environ, "SHOP_LOCKS": valkey.url, "SHOP_DATABASE": database.url}
     with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
@@ -34,8 +34,8 @@ def serving(shop, valkey, database):
         yield listener.getsockname()[1]
 
 
-def orders_after_rush(shop, style, valkey, database):
-    """The fault of each request that has committed an order."""
+def run_sale(shop, style, valkey, database):
+    """Send 200 buyers to the shop, and return the fault name of each committed order."""
 
     def buy(fault):
         with closing(HTTPConnection("127.0.0.1", port, timeout=90)) as client, suppress(ConnectionError):
@@ -46,7 +46,7 @@ def orders_after_rush(shop, style, valkey, database):
         cursor.execute("CREATE TABLE items AS SELECT 20 AS available")
         cursor.execute("CREATE TABLE orders (fault text)")
 
-    with serving(shop, valkey, database) as port, ThreadPoolExecutor(16) as buyers:
+    with run_server(shop, valkey, database) as port, ThreadPoolExecutor(16) as buyers:
         requests = []
         for fault, followers in ("killed", 8), ("paused", 190):
             requests.append(buyers.submit(buy, fault))
@@ -62,9 +62,9 @@ def orders_after_rush(shop, style, valkey, database):
 @pytest.mark.gate
 @pytest.mark.parametrize("shop", ["django", "fastapi-sync", "fastapi-async"])
 def test_lock_held_until_the_commit_sells_exactly_the_stock(shop, forced_engine, valkey, database):
-    assert orders_after_rush(shop, "hold", valkey, database) == ["none"] * 20
+    assert run_sale(shop, "hold", valkey, database) == ["none"] * 20
 
 
 @pytest.mark.parametrize("shop", ["django", "fastapi-sync", "fastapi-async"])
 def test_plain_with_block_oversells(shop, valkey, database):
-    assert len(orders_after_rush(shop, "with", valkey, database)) > 20
+    assert len(run_sale(shop, "with", valkey, database)) > 20

@@ -16,10 +16,10 @@ from tests.support.clients import SLACK
 from tests.support.owners import TaskOwner, ThreadOwner
 from tests.support.zookeeper import ZooKeepers, require
 
-SESSION = 2.0 * SLACK
+SESSION_TIMEOUT = 2.0 * SLACK
 
 
-class People:
+class Callers:
     """Makes locks, and threads or tasks that use them."""
 
     def __init__(self, api: str, url: str) -> None:
@@ -33,7 +33,7 @@ class People:
         return Actor(owner)
 
     def lock(self, lock_type: str = "Lock", *arguments: Any, name: str = "name", **options: Any) -> Any:
-        options.setdefault("timeout", SESSION)
+        options.setdefault("timeout", SESSION_TIMEOUT)
         return getattr(self.module, lock_type)(self.url, name, *arguments, **options)
 
     def close(self) -> None:
@@ -49,15 +49,15 @@ def zookeepers() -> Iterator[ZooKeepers]:
 
 
 @pytest.fixture(params=APIS)
-def people(request: pytest.FixtureRequest, zookeepers: ZooKeepers) -> Iterator[People]:
-    made = People(request.param, zookeepers.url)
-    yield made
-    made.close()
+def callers(request: pytest.FixtureRequest, zookeepers: ZooKeepers) -> Iterator[Callers]:
+    callers = Callers(request.param, zookeepers.url)
+    yield callers
+    callers.close()
     redbolt.zookeeper.close()
 
 
 @pytest.fixture
-def operator(zookeepers):
+def admin_client(zookeepers):
     with closing(KazooClient(zookeepers.url.removeprefix("zk://"))) as client:
         client.start(10)
         yield client

@@ -16,7 +16,7 @@ SECOND = 10**9
         pytest.param(range(1, 10), 1, 9.99, id="no longer than was asked for"),
     ],
 )
-def test_a_write_in_the_ninth_of_ten_seconds(requests, asked, until):
+def test_committed_write_extends_validity_only_from_confirmed_requests(requests, asked, until):
     validity = Validity(0, 10 * SECOND, asked * SECOND)
     for sent in requests:
         validity.record_reply(round(sent * SECOND), round(sent * SECOND) + 1000)

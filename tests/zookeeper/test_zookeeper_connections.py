@@ -1,4 +1,4 @@
-"""TLS, SASL, the settings of a client, and servers that fall silent or are away."""
+"""TLS, SASL, client settings, and unresponsive or unreachable servers."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -36,20 +36,20 @@ def test_tls_checks_the_certificate_and_its_name(server, tmp_path):
             zookeeper.close()
 
 
-def test_sasl(server):
-    place = f"{server.host}:{server.port}/sasl"
+def test_sasl_lock_requires_the_right_credentials(server):
+    address = f"{server.host}:{server.port}/sasl"
     client = KazooClient(
-        place, sasl_options={"mechanism": "DIGEST-MD5", "username": "shop", "password": "secret"}
+        address, sasl_options={"mechanism": "DIGEST-MD5", "username": "shop", "password": "secret"}
     )
-    with zookeeper.Lock(f"zk://shop:secret@{place}?sasl=DIGEST-MD5", "job"):
+    with zookeeper.Lock(f"zk://shop:secret@{address}?sasl=DIGEST-MD5", "job"):
         assert zookeeper.Lock(client, "job").locked()
-        for url in f"zk://{place}", f"zk://shop:wrong@{place}?sasl=DIGEST-MD5":
+        for url in f"zk://{address}", f"zk://shop:wrong@{address}?sasl=DIGEST-MD5":
             with pytest.raises(SetupError, match="these credentials"):
                 zookeeper.Lock(url, "job").acquire(blocking_timeout=10)
 
 
 @pytest.mark.timing
-def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
+def test_busy_holder_fails_over_from_an_unresponsive_server_and_keeps_its_lock(server):
     with FaultProxy((server.host, server.port)) as one, FaultProxy((server.host, server.port)) as two:
         servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
         with timing_check(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
@@ -61,7 +61,7 @@ def test_a_busy_holder_with_a_long_timeout_leaves_a_silent_server(server):
 
 
 @pytest.mark.gate
-def test_hundreds_of_calls_end_in_an_outage(server):
+def test_hundreds_of_concurrent_acquires_all_fail_promptly_in_an_outage(server):
     with FaultProxy((server.host, server.port)) as proxy, ThreadPoolExecutor(350) as pool:
         lock = zookeeper.Lock(f"zk://127.0.0.1:{proxy.port}", "outage", blocking=False)
         proxy.hold()
@@ -79,31 +79,31 @@ def test_locks_work_within_two_seconds_after_a_long_outage(server, monkeypatch):
     failures = []
     connect = _Handler.create_connection
 
-    def pause(seconds):
+    def backoff(seconds):
         if len(failures) >= 15:
             time.sleep(seconds)
 
-    def counted(*arguments, **options):
+    def recording_connect(*arguments, **options):
         try:
             return connect(*arguments, **options)
         except OSError as error:
             failures.append(error)
             raise
 
-    monkeypatch.setattr(_Handler, "sleep_func", staticmethod(pause))
-    monkeypatch.setattr(_Handler, "create_connection", counted)
+    monkeypatch.setattr(_Handler, "sleep_func", staticmethod(backoff))
+    monkeypatch.setattr(_Handler, "create_connection", recording_connect)
     with FaultProxy((server.host, server.port)) as proxy:
         with zookeeper.Lock(f"zk://127.0.0.1:{proxy.port}", "back") as lock:
             proxy.refuse()
         proxy.reset_connections()
-        eventually(lambda: len(failures) >= 15)  # the pauses have grown to their limit, and one begins
+        eventually(lambda: len(failures) >= 15)  # the backoff has reached its maximum
         proxy.accept()
         with timing_check():
             assert lock.acquire(blocking_timeout=2)
         zookeeper.close()
 
 
-def test_a_node_that_is_created_late_is_removed(server, operator):
+def test_znode_created_by_a_delayed_request_is_removed(server, admin_client):
     url = f"zk://{server.host}:{server.port}/late"
     lock = zookeeper.Lock(url, "job", blocking_timeout=30)
     with lock:
@@ -111,8 +111,8 @@ def test_a_node_that_is_created_late_is_removed(server, operator):
     folder, mark = "/late/redbolt/job", "f" * 32
 
     session.expect_late_node(folder, mark)
-    late = operator.create(f"{folder}/{mark}__lock__", sequence=True, makepath=True)
-    eventually(lambda: not operator.exists(late), 30, "the node is removed")
+    late = admin_client.create(f"{folder}/{mark}__lock__", sequence=True, makepath=True)
+    eventually(lambda: not admin_client.exists(late), 30, "the node is removed")
 
 
 def test_a_session_survives_an_unexpected_error(server, monkeypatch, caplog):

@@ -16,9 +16,11 @@ def server(zookeepers):
 
 
 def test_wait_reports_a_wrong_password(election, zookeepers):
-    async def scenario(stand):
-        me = await stand(client=zookeepers.url.replace("//", "//shop:wrong@") + "?sasl=DIGEST-MD5")
+    async def scenario(add_candidate):
+        leader = await add_candidate(
+            client=zookeepers.url.replace("//", "//shop:wrong@") + "?sasl=DIGEST-MD5"
+        )
         with pytest.raises(SetupError, match="these credentials"):
-            await call(me.wait, TIMEOUT)
+            await call(leader.wait, TIMEOUT)
 
     election(scenario)

@@ -7,12 +7,12 @@ from tests.support.clients import eventually
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
 
-def test_a_wait_behind_a_local_holder_warns(people, monkeypatch, caplog):
+def test_a_wait_behind_a_local_holder_warns(callers, monkeypatch, caplog):
     # Moving the clock would end the session.
     monkeypatch.setattr("redbolt._base.long_waits.DEADLOCK_WARNING_NS", 0)
     monkeypatch.setattr("redbolt._sessions.lock_algorithms.FIRST_CHECK_NS", 0)
-    lock = people.module.Lock(people.url, "stuck")
-    parent, child = people.new(), people.new()
+    lock = callers.module.Lock(callers.url, "stuck")
+    parent, child = callers.new(), callers.new()
     assert parent.do(lock.acquire)
     waiting = child.start(lock.acquire)
 

@@ -19,7 +19,7 @@ from tests.support.middlebox import Middlebox
 from tests.support.zookeeper import ZooKeepers, require
 
 pytestmark = [pytest.mark.peers, pytest.mark.gate]
-SESSION = 60
+SESSION_TIMEOUT = 60
 
 
 def address_of(servers):
@@ -28,79 +28,79 @@ def address_of(servers):
 
 @pytest.fixture(scope="module")
 def server():
-    """One that grants long sessions."""
+    """A server that grants long sessions."""
     require()
-    with ZooKeepers(longest_ms=SESSION * 1000) as made:
-        yield made
+    with ZooKeepers(longest_ms=SESSION_TIMEOUT * 1000) as servers:
+        yield servers
 
 
 @pytest.fixture
-def box(server):
-    with Middlebox(address_of(server)) as made:
-        made.url = f"zk://127.0.0.1:{made.port}"
-        yield made
+def middlebox(server):
+    with Middlebox(address_of(server)) as middlebox:
+        middlebox.url = f"zk://127.0.0.1:{middlebox.port}"
+        yield middlebox
         zookeeper.close()
 
 
-def test_silence_counts_from_a_request_whose_caller_has_given_up(box, clock, monkeypatch):
+def test_timed_out_request_still_triggers_a_reconnect(middlebox, clock, monkeypatch):
     monkeypatch.setattr(Session, "_send_heartbeat", lambda _: None)
-    lock = zookeeper.Lock(box.url, "silent", SESSION, blocking=False)
+    lock = zookeeper.Lock(middlebox.url, "silent", SESSION_TIMEOUT, blocking=False)
     assert not lock.locked()
-    box.forget()
+    middlebox.forget()
     with pytest.raises(NodesUnavailable):
         lock.acquire()
 
-    clock(SESSION / 5)
+    clock(SESSION_TIMEOUT / 5)
     assert lock.acquire(blocking=True, blocking_timeout=5)
     lock.release()
 
 
-def test_a_process_without_locks_follows_its_address_to_a_server_with_other_data(box):
-    lock = zookeeper.Lock(box.url, "moved", SESSION, blocking_timeout=10)
+def test_idle_process_reconnects_to_a_replacement_server_with_other_data(middlebox):
+    lock = zookeeper.Lock(middlebox.url, "moved", SESSION_TIMEOUT, blocking_timeout=10)
     for _ in range(10):  # the new server will be behind
         with lock:
             pass
 
     with ZooKeepers() as other:
-        box.target = address_of(other)
+        middlebox.target = address_of(other)
         lock._shared_session._disconnect()
         with lock:
             assert zookeeper.Lock(other.url, "moved").locked()
         zookeeper.close()
 
 
-def test_a_holder_reconnects_while_the_name_server_is_down(box, monkeypatch):
+def test_holder_reconnects_while_dns_is_down(middlebox, monkeypatch):
     look_up, is_down = socket.getaddrinfo, threading.Event()
 
     def resolve(host, *arguments, **options):
         if host == "zoo.invalid" and is_down.is_set():
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
-        return look_up(box.host if host == "zoo.invalid" else host, *arguments, **options)
+        return look_up(middlebox.host if host == "zoo.invalid" else host, *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    with zookeeper.Lock(f"zk://zoo.invalid:{box.port}", "named", SESSION) as lock:
+    with zookeeper.Lock(f"zk://zoo.invalid:{middlebox.port}", "named", SESSION_TIMEOUT) as lock:
         is_down.set()
         lock._shared_session._disconnect()
-        eventually(lambda: len(box.accepted) == 2, 10, "it reconnects")
+        eventually(lambda: len(middlebox.accepted) == 2, 10, "it reconnects")
         assert lock.owned()
 
 
-def test_holder_keeps_its_connection_when_dns_changes(box, monkeypatch):
+def test_holder_keeps_its_connection_when_dns_changes(middlebox, monkeypatch):
     look_up, ports = socket.getaddrinfo, {}
 
     def resolve(host, port, *arguments, **options):
-        return look_up(box.host, ports.get(host, port), *arguments, **options)
+        return look_up(middlebox.host, ports.get(host, port), *arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    url = f"zk://zoo.invalid:{box.port}"
-    with Middlebox(box.target) as other, zookeeper.Lock(url, "held", SESSION) as lock:
+    url = f"zk://zoo.invalid:{middlebox.port}"
+    with Middlebox(middlebox.target) as other, zookeeper.Lock(url, "held", SESSION_TIMEOUT) as lock:
         ports["zoo.invalid"] = other.port
-        with zookeeper.Lock(url, "next", SESSION, blocking=False):
+        with zookeeper.Lock(url, "next", SESSION_TIMEOUT, blocking=False):
             assert lock.owned()
-        assert (len(box.accepted), len(other.accepted)) == (1, 0)
+        assert (len(middlebox.accepted), len(other.accepted)) == (1, 0)
 
 
-def test_one_failed_connect_does_not_fail_a_nonblocking_acquire(box, monkeypatch):
+def test_one_failed_connect_does_not_fail_a_nonblocking_acquire(middlebox, monkeypatch):
     connect, errors = socket.create_connection, [ConnectionRefusedError()]
 
     def fail_once(*arguments, **options):
@@ -109,16 +109,16 @@ def test_one_failed_connect_does_not_fail_a_nonblocking_acquire(box, monkeypatch
         return connect(*arguments, **options)
 
     monkeypatch.setattr(socket, "create_connection", fail_once)
-    with zookeeper.Lock(box.url, "retried", SESSION, blocking=False):
+    with zookeeper.Lock(middlebox.url, "retried", SESSION_TIMEOUT, blocking=False):
         assert not errors
 
 
-def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monkeypatch):
-    ask, waiting, is_back = Session.execute, set(), threading.Event()
+def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(middlebox, monkeypatch):
+    ask, waiting, has_recovered = Session.execute, set(), threading.Event()
 
     def ask_unless_recorded(session, request, until_ns):
         write = request.operations[-1] if isinstance(request, Transaction) else None
-        if isinstance(write, SetData) and not is_back.is_set():
+        if isinstance(write, SetData) and not has_recovered.is_set():
             waiting.add(write.path)
             raise Unavailable("no reply in time")
         return ask(session, request, until_ns)
@@ -127,19 +127,22 @@ def test_jobs_that_wait_to_record_their_runs_hold_up_no_other_release(box, monke
         runs.append(None)
 
     async def main():
-        jobs = [redbolt.once(box.url, f"job {at}", every="1h", timeout=SESSION)(job) for at in range(10)]
-        async with redbolt.asyncio.zookeeper.Lock(box.url, "order", SESSION):
-            running = asyncio.gather(*(one() for one in jobs))
+        jobs = [
+            redbolt.once(middlebox.url, f"job {at}", every="1h", timeout=SESSION_TIMEOUT)(job)
+            for at in range(10)
+        ]
+        async with redbolt.asyncio.zookeeper.Lock(middlebox.url, "order", SESSION_TIMEOUT):
+            running = asyncio.gather(*(run_job() for run_job in jobs))
             try:
                 await eventually_async(lambda: len(waiting) == len(jobs))
             except BaseException:
-                is_back.set()
+                has_recovered.set()
                 raise
         assert not running.done()
 
-        is_back.set()
+        has_recovered.set()
         await running
-        await asyncio.gather(*(one() for one in jobs))
+        await asyncio.gather(*(run_job() for run_job in jobs))
 
     runs = []
     monkeypatch.setattr(Session, "execute", ask_unless_recorded)

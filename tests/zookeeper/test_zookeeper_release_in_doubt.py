@@ -1,4 +1,4 @@
-"""The reply to a release is lost: the folder tells whether another holder has followed."""
+"""If the reply to a release is lost, the parent znode shows whether somebody else has acquired since."""
 
 import pytest
 from kazoo.protocol.serialization import Delete
@@ -21,7 +21,7 @@ def new_lock(zookeepers):
 def lose_next_reply(monkeypatch, meanwhile):
     ask = Session.execute
 
-    def unanswered(session, request, until_ns):
+    def send_and_lose_reply(session, request, until_ns):
         reply = ask(session, request, until_ns)
         if not isinstance(request, Delete):
             return reply
@@ -29,16 +29,16 @@ def lose_next_reply(monkeypatch, meanwhile):
         meanwhile()
         raise Unavailable("no reply in time")
 
-    monkeypatch.setattr(Session, "execute", unanswered)
+    monkeypatch.setattr(Session, "execute", send_and_lose_reply)
 
 
-def test_it_counts_as_released_if_nobody_has_followed(new_lock, monkeypatch):
+def test_release_with_a_lost_reply_succeeds_if_nobody_acquired_since(new_lock, monkeypatch):
     enter_and_exit(new_lock())
     with new_lock() as lock:
         lose_next_reply(monkeypatch, lambda: None)
     assert not lock.locked()
 
 
-def test_it_is_unconfirmed_if_another_holder_has_come_and_gone(new_lock, monkeypatch):
+def test_release_with_a_lost_reply_is_unconfirmed_if_somebody_acquired_since(new_lock, monkeypatch):
     with pytest.raises(ReleaseUnconfirmed, match="may have been lost"), new_lock():
         lose_next_reply(monkeypatch, lambda: enter_and_exit(new_lock()))

@@ -1,4 +1,4 @@
-"""A lock on ZooKeeper takes as few round trips after a pause as in a loop."""
+"""A lock on ZooKeeper takes as few round trips after an idle period as in a loop."""
 
 import pytest
 
@@ -19,7 +19,9 @@ def zookeepers():
         yield servers
 
 
-def test_a_lock_takes_two_round_trips_even_if_its_folder_was_swept(people, operator, clock, monkeypatch):
+def test_lock_takes_two_round_trips_even_if_its_parent_znode_was_deleted(
+    callers, admin_client, clock, monkeypatch
+):
     # The test sends the heartbeats, so that none is under way while it counts or moves the clock.
     monkeypatch.setattr(Session, "_heartbeat_interval_ns", lambda _: 3600 * 10**9)
 
@@ -32,16 +34,16 @@ def test_a_lock_takes_two_round_trips_even_if_its_folder_was_swept(people, opera
         return count.round_trips
 
     with Network() as network:
-        port = network.port_for("127.0.0.1", int(people.url.rpartition(":")[2]))
-        people.url = f"zk://127.0.0.1:{port}"
-        actor = people.new()
-        lock = people.lock(timeout=30)
+        port = network.port_for("127.0.0.1", int(callers.url.rpartition(":")[2]))
+        callers.url = f"zk://127.0.0.1:{port}"
+        actor = callers.new()
+        lock = callers.lock(timeout=30)
         assert actor.do(lock.acquire)
         actor.do(lock.release)
 
         for seconds, is_swept in (0, False), (3, False), (50, False), (3, True), (50, True):
             if is_swept:
-                operator.delete("/redbolt/name")
+                admin_client.delete("/redbolt/name")
             counts = [round_trips_after(seconds, call) for call in (lock.acquire, lock.release)]
             assert sum(counts) == DOCUMENTED_ROUND_TRIPS[ZOOKEEPER_ROW], (counts, seconds, is_swept)
         zookeeper.close()

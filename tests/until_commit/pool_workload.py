@@ -1,4 +1,4 @@
-"""Two rushes of buyers on one SQLAlchemy pool, for threads and for tasks. The sleeps stand for work."""
+"""Two bursts of buyers on one SQLAlchemy pool, for threads and for tasks. The sleeps simulate work."""
 
 import asyncio
 import time
@@ -13,7 +13,7 @@ import redbolt
 import redbolt.asyncio.sqlalchemy
 from redbolt._holders.call_drivers import await_calls, run_calls
 
-BUYERS, PAGES = 40, 6
+BUYERS, PAGE_VIEWS = 40, 6
 QUERY = sa.text("SELECT 1")
 MEMBERS = {
     "guests": (),
@@ -21,7 +21,7 @@ MEMBERS = {
     "half members": range(1, BUYERS, 2),
     "members": range(BUYERS),
 }
-"""The buyers that query before they lock."""
+"""The numbers of the buyers that are members: unlike guests, they query before they lock."""
 CARTS = {"one item": ["hot"], "own item first": ["a{}", "hot"], "own item last": ["hot", "z{}"]}
 POOLS = {
     "default pool": {"pool_size": 5, "max_overflow": 10},
@@ -29,8 +29,8 @@ POOLS = {
 }
 
 
-class Shape(NamedTuple):
-    """A kind of rush. The texts are keys of the tables above."""
+class Scenario(NamedTuple):
+    """The parameters of a workload. The strings are keys of the tables above."""
 
     members: str
     cart: str
@@ -43,12 +43,12 @@ class Shape(NamedTuple):
         return ", ".join([self.members, self.cart, *extras, self.pool])
 
 
-class Rush:
-    """The requests of a shape. Each is a generator of calls, so that threads and tasks share the code."""
+class Workload:
+    """The requests of a scenario. Each is a generator of calls, so that threads and tasks share the code."""
 
-    def __init__(self, shape, api, redis_url, path, timeout):
-        self.shape, self.redis_url, self.path, self.timeout = shape, redis_url, path, timeout
-        options = {**POOLS[shape.pool], "pool_timeout": timeout}
+    def __init__(self, scenario, api, redis_url, path, timeout):
+        self.scenario, self.redis_url, self.path, self.timeout = scenario, redis_url, path, timeout
+        options = {**POOLS[scenario.pool], "pool_timeout": timeout}
         if api == "threads":
             self.api, self.session_type, self.sleep = redbolt, Session, time.sleep
             self.engine = sa.create_engine(f"sqlite:///{path}", **options)
@@ -61,15 +61,15 @@ class Rush:
         yield lambda: self.sleep(number * 0.003)
         session = self.session_type(self.engine)
         try:
-            if number in MEMBERS[self.shape.members]:
+            if number in MEMBERS[self.scenario.members]:
                 yield lambda: session.execute(QUERY)
-            for item in CARTS[self.shape.cart]:
+            for item in CARTS[self.scenario.cart]:
                 name = f"{self.path}:{item.format(number)}"
                 lock = self.api.Lock(self.redis_url, name, blocking_timeout=2 * self.timeout)
                 yield lambda lock=lock: self.api.sqlalchemy.hold_until_commit(lock, session)
             yield lambda: session.execute(QUERY)
             yield lambda: self.sleep(0.015)
-            if self.shape.has_second_session:
+            if self.scenario.has_second_session:
                 yield from self.query(0)
             yield session.commit
         finally:
@@ -88,24 +88,27 @@ class Rush:
             yield session.close
 
     def requests(self):
-        return [*map(self.buy, range(BUYERS)), *(self.page() for _ in range(PAGES * self.shape.has_pages))]
+        return [
+            *map(self.buy, range(BUYERS)),
+            *(self.page() for _ in range(PAGE_VIEWS * self.scenario.has_pages)),
+        ]
 
     def errors(self):
-        """Return the errors of the requests, for each rush."""
+        """Run two bursts of requests, and return the errors of each burst."""
         if self.api is redbolt.asyncio:
             return asyncio.run(self.errors_of_tasks())
-        with ThreadPoolExecutor(BUYERS + PAGES) as threads:
-            rushes = []
+        with ThreadPoolExecutor(BUYERS + PAGE_VIEWS) as threads:
+            bursts = []
             for _ in range(2):
                 futures = [threads.submit(run_calls, request) for request in self.requests()]
-                rushes.append([error for future in futures if (error := future.exception())])
+                bursts.append([error for future in futures if (error := future.exception())])
         self.engine.dispose()
-        return rushes
+        return bursts
 
     async def errors_of_tasks(self):
-        rushes = []
+        bursts = []
         for _ in range(2):
             results = await asyncio.gather(*map(await_calls, self.requests()), return_exceptions=True)
-            rushes.append([*filter(None, results)])
+            bursts.append([*filter(None, results)])
         await self.engine.dispose()
-        return rushes
+        return bursts

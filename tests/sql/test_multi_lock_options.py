@@ -10,7 +10,7 @@ import redbolt.sql
 from redbolt import LockTimeout
 
 
-def test_it_does_not_wait_for_locks_that_do_not_block_and_names_the_holder(database, api, background):
+def test_multi_lock_of_non_blocking_locks_fails_fast_and_names_the_holder(database, api, background):
     module = redbolt.sql if api == "threads" else redbolt.asyncio.sql
     both = module.MultiLock(module.Lock(database.url, name, blocking=False) for name in "ab")
 

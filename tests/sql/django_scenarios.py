@@ -1,4 +1,4 @@
-"""Locks in a process that has set up Django. Arguments: the backend, the port and the name of a scene."""
+"""Locks in a process that has set up Django. Arguments: the backend, the port and the scenario name."""
 
 import pickle
 import sys
@@ -16,9 +16,9 @@ import redbolt
 from redbolt._base.clock import now_ns
 from redbolt.sql import Lock, ReentrantLock
 
-BACKEND, PORT, SCENE = sys.argv[1:]
+BACKEND, PORT, SCENARIO = sys.argv[1:]
 IS_MYSQL = BACKEND != "postgresql"
-WAIT = 30
+TIMEOUT = 30
 
 
 def admin(statement, database="shop"):
@@ -34,17 +34,18 @@ def admin(statement, database="shop"):
 
 def set_up(**options):
     pymysql.install_as_MySQLdb()
-    if BACKEND == "mysqlclient":  # it has no wheels; Django's connections must not be taken for PyMySQL's
+    # Mysqlclient has no wheels, so imitate it with a module that is distinct from PyMySQL.
+    if BACKEND == "mysqlclient":
         sys.modules["MySQLdb"] = type(sys)("MySQLdb")
         vars(sys.modules["MySQLdb"]).update(vars(pymysql), connect=None)
 
     engine = f"django.db.backends.{'mysql' if IS_MYSQL else 'postgresql'}"
-    login = {"NAME": "shop", "USER": "visitor", "PASSWORD": "secret", "HOST": "127.0.0.1", "PORT": PORT}
-    settings.configure(DATABASES={"default": {"ENGINE": engine, **login, "OPTIONS": options}})
+    credentials = {"NAME": "shop", "USER": "visitor", "PASSWORD": "secret", "HOST": "127.0.0.1", "PORT": PORT}
+    settings.configure(DATABASES={"default": {"ENGINE": engine, **credentials, "OPTIONS": options}})
     django.setup()
 
 
-def held_in(database):
+def held_lock_names(database):
     return sorted(
         bytes(name) for (name,) in admin("SELECT name FROM redbolt_locks WHERE token <> ''", database)
     )
@@ -53,26 +54,29 @@ def held_in(database):
 def switched_database():
     admin("GRANT ALL ON test_shop.* TO visitor" if IS_MYSQL else "ALTER USER visitor CREATEDB")
     set_up()
-    lock = ReentrantLock(connection, "module", blocking_timeout=WAIT)
-    former = Lock(connection, "former", blocking_timeout=WAIT)
+    lock = ReentrantLock(connection, "module", blocking_timeout=TIMEOUT)
+    former = Lock(connection, "former", blocking_timeout=TIMEOUT)
     assert former.acquire()
 
     connection.creation.create_test_db(verbosity=0, serialize=False)
     try:
         with lock, transaction.atomic():
             lock.verify(connection)
-            assert (held_in("shop"), held_in("test_shop")) == ([b"former"], [b"module"])
+            assert (held_lock_names("shop"), held_lock_names("test_shop")) == ([b"former"], [b"module"])
             assert lock._lock_identity == ReentrantLock(connection, "module")._lock_identity
 
-        with closing(former._address.connect()) as again:  # as for the renewal of the former lease
-            assert again.run("SELECT name FROM redbolt_locks", {}, now_ns() + WAIT * 10**9) == [(b"former",)]
+        # A renewal of the former lease reconnects like this.
+        with closing(former._address.connect()) as again:
+            assert again.run("SELECT name FROM redbolt_locks", {}, now_ns() + TIMEOUT * 10**9) == [
+                (b"former",)
+            ]
         former.release()
     finally:
         redbolt.close()
         connection.creation.destroy_test_db("shop", verbosity=0)
 
     with lock:
-        assert held_in("shop") == [b"module"]
+        assert held_lock_names("shop") == [b"module"]
 
 
 def role_and_signal():
@@ -83,7 +87,7 @@ def role_and_signal():
     try:
         set_up(assume_role="shop", pool=True)  # without psycopg_pool, any use of the pool fails
         connection_created.connect(choose_schema)
-        with pickle.loads(pickle.dumps(Lock(connection, "job", blocking_timeout=WAIT))):
+        with pickle.loads(pickle.dumps(Lock(connection, "job", blocking_timeout=TIMEOUT))):
             tables = admin("SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'redbolt_locks'")
         assert tables == [("signalled", "shop")]
     finally:
@@ -99,7 +103,7 @@ def expiring_passwords():
         return Lock(connection, "other")._session_backend.database
 
     set_up()
-    lock = Lock(connection, "job", blocking_timeout=WAIT)
+    lock = Lock(connection, "job", blocking_timeout=TIMEOUT)
     database = database_of_new_lock()
 
     for password in ("first", "second"):
@@ -110,5 +114,5 @@ def expiring_passwords():
 
 
 if __name__ == "__main__":
-    globals()[SCENE]()
+    globals()[SCENARIO]()
     print("done")

@@ -1,4 +1,4 @@
-"""Many callers at once: time in the line is no silence, and neither threads nor connections grow."""
+"""Many concurrent callers: queueing time causes no timeout, and threads and connections stay bounded."""
 
 import asyncio
 import threading
@@ -17,8 +17,8 @@ from tests.support.clients import eventually
 from tests.support.many_tasks import ManyTasks
 from tests.support.timing_checks import timing_check
 
-MOST_THREADS = 12  # the workers, that for renewals, and those that connect
-LEASE = 10  # the database then has a second for an answer
+MAX_THREADS = 12  # the workers, the renewal thread and the connecting threads
+TTL = 10  # gives the database one second to reply
 
 
 def names(count):
@@ -27,13 +27,13 @@ def names(count):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("api", ["threads", "tasks"])
-def test_a_line_that_is_longer_than_the_patience_gives_no_error(proxy, api):
+def test_queueing_longer_than_the_reply_timeout_raises_no_error(proxy, api):
     def in_thread(name):
-        with Lock(proxy.url, name, LEASE, blocking=False):
+        with Lock(proxy.url, name, TTL, blocking=False):
             threads.wait(30)
 
     async def in_task(name):
-        async with redbolt.asyncio.sql.Lock(proxy.url, name, LEASE, blocking=False):
+        async with redbolt.asyncio.sql.Lock(proxy.url, name, TTL, blocking=False):
             await tasks.wait()
 
     threads = threading.Barrier(60)
@@ -50,88 +50,90 @@ def test_a_line_that_is_longer_than_the_patience_gives_no_error(proxy, api):
 
 
 def test_tasks_on_one_name_enter_in_order_and_share_a_few_threads(database):
-    crowd = ManyTasks()
-    fences = asyncio.run(crowd.pass_through(partial(redbolt.asyncio.sql.Lock, database.url), ["job"] * 100))
+    callers = ManyTasks()
+    fences = asyncio.run(callers.pass_through(partial(redbolt.asyncio.sql.Lock, database.url), ["job"] * 100))
     assert fences == sorted(set(fences))
-    assert crowd.threads <= MOST_THREADS
+    assert callers.threads <= MAX_THREADS
 
 
 def test_tasks_that_wait_for_held_locks_share_a_few_threads(database):
-    crowd = ManyTasks()
-    assert asyncio.run(crowd.wait_for_held(partial(redbolt.asyncio.sql.Lock, database.url), names(100))) == 50
-    assert crowd.threads <= MOST_THREADS
+    callers = ManyTasks()
+    assert (
+        asyncio.run(callers.wait_for_held(partial(redbolt.asyncio.sql.Lock, database.url), names(100))) == 50
+    )
+    assert callers.threads <= MAX_THREADS
 
 
 @pytest.mark.timing
-def test_tasks_do_not_take_turns_in_waiting_for_a_silent_server(proxy):
+def test_tasks_time_out_concurrently_on_an_unresponsive_server(proxy):
     async def fail(name):
-        lock = redbolt.asyncio.sql.Lock(proxy.url, name, LEASE)
+        lock = redbolt.asyncio.sql.Lock(proxy.url, name, TTL)
         with pytest.raises(NodesUnavailable):
             await (lock.locked() if name.endswith("0") else lock.acquire(blocking=False))
 
-    crowd = ManyTasks()
+    callers = ManyTasks()
     assert not Lock(proxy.url, "first").locked()
     proxy.hold()
     with timing_check(TimeoutError):
-        asyncio.run(asyncio.wait_for(crowd.gather(map(fail, names(200))), 6))
-    assert crowd.threads <= MOST_THREADS
+        asyncio.run(asyncio.wait_for(callers.gather(map(fail, names(200))), 6))
+    assert callers.threads <= MAX_THREADS
 
 
-def test_many_leases_are_renewed_by_few_statements_and_a_lost_one_is_noticed(database, clock, monkeypatch):
-    def counted(self, statement, *arguments, **options):
+def test_renewals_are_batched_and_detect_a_lost_lease(database, clock, monkeypatch):
+    def recording_run(self, statement, *arguments, **options):
         sent.append(statement)
         return run(self, statement, *arguments, **options)
 
     sent = []
     run = Database.run
-    lost, *kept = locks = [Lock(database.url, name, 300) for name in names(64)]
+    lost, *still_held = locks = [Lock(database.url, name, 300) for name in names(64)]
     assert all(lock.acquire() for lock in locks)
     database.admin("DELETE FROM redbolt_locks WHERE name = 'order:0'")
     expiries = database.admin("SELECT max(expires) FROM redbolt_locks")
 
-    monkeypatch.setattr(Database, "run", counted)
+    monkeypatch.setattr(Database, "run", recording_run)
     clock(101)
-    eventually(lambda: not lost.held and all(lock.left() > 250 for lock in kept), 20)
+    eventually(lambda: not lost.held and all(lock.left() > 250 for lock in still_held), 20)
     assert database.admin("SELECT min(expires) FROM redbolt_locks") > expiries
     assert len(sent) < 25
-    for lock in kept:
+    for lock in still_held:
         lock.release()
 
 
-def test_leases_that_fall_due_during_a_round_are_renewed_together_too(database, clock, monkeypatch):
-    def slow(self, statement, *arguments, **options):
-        if statement == self.statements.renew and not singles:
+def test_leases_that_become_due_during_a_renewal_are_batched(database, clock, monkeypatch):
+    def slow_run(self, statement, *arguments, **options):
+        if statement == self.statements.renew and not single_renewals:
             clock(60)
-        singles.extend([statement] * (statement == self.statements.renew))
+        single_renewals.extend([statement] * (statement == self.statements.renew))
         return run(self, statement, *arguments, **options)
 
-    singles = []
+    single_renewals = []
     run = Database.run
     first, *others = [Lock(database.url, name, 300) for name in names(21)]
     assert first.acquire()
     clock(50)
     assert all(lock.acquire() for lock in others)
 
-    monkeypatch.setattr(Database, "run", slow)
+    monkeypatch.setattr(Database, "run", slow_run)
     clock(51)
-    eventually(lambda: singles and all(lock.left() > 250 for lock in others), 20)
-    assert len(singles) < 5
+    eventually(lambda: single_renewals and all(lock.left() > 250 for lock in others), 20)
+    assert len(single_renewals) < 5
     for lock in (first, *others):
         lock.release()
 
 
-def test_a_release_goes_first_and_calls_take_turns_with_polls():
-    def take_turn(purpose):
-        assert turns.wait(purpose, lambda: standing.add(threading.get_ident()) or now_ns() + 10**10)
+def test_connection_serves_releases_first_and_alternates_calls_with_polls():
+    def use_connection(purpose):
+        assert queue.wait(purpose, lambda: waiting.add(threading.get_ident()) or now_ns() + 10**10)
         served.append(purpose)
-        turns.lock.release()
+        queue.lock.release()
 
-    turns = PriorityLock()
-    standing = set()
+    queue = PriorityLock()
+    waiting = set()
     served = []
     poll, call, release = Purpose.POLL, Purpose.CALL, Purpose.RELEASE
-    with ThreadPoolExecutor(6) as pool, turns.lock:
+    with ThreadPoolExecutor(6) as pool, queue.lock:
         for count, purpose in enumerate([poll, poll, poll, call, call, release], 1):
-            pool.submit(take_turn, purpose)
-            eventually(lambda count=count: len(standing) == count)
+            pool.submit(use_connection, purpose)
+            eventually(lambda count=count: len(waiting) == count)
     assert served == [poll, release, call, poll, call, poll]

@@ -1,4 +1,4 @@
-"""What the tests of logging in have in common."""
+"""Shared helpers that create SQLAlchemy engines and connect locks to a database."""
 
 from types import SimpleNamespace
 
@@ -9,13 +9,13 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import redbolt
 from redbolt.sql import Lock
 
-WAIT = 30  # seconds; a slow login is tried again
+TIMEOUT = 30  # seconds; long enough to retry a slow login
 
 
-def use(database):
+def lock_once(database):
     """Hold a lock once, and close its connections."""
     try:
-        with Lock(database, "login", blocking_timeout=WAIT) as lock:
+        with Lock(database, "login", blocking_timeout=TIMEOUT) as lock:
             assert lock.owned()
     finally:
         redbolt.close()
@@ -26,7 +26,7 @@ def engine_for(url, driver, **options):
     if driver in ("psycopg_async", "asyncpg", "aiomysql"):
         return create_async_engine(url, **options)
     if driver == "mysqldb":
-        options["module"] = _like_mysqlclient()
+        options["module"] = _fake_mysqlclient()
     return sqlalchemy.create_engine(url, **options)
 
 
@@ -34,7 +34,7 @@ def listen(engine, event, hook):
     sqlalchemy.event.listen(getattr(engine, "sync_engine", engine), event, hook)
 
 
-def run_at_login(engine, *statements):
+def execute_on_connect(engine, *statements):
     def hook(connection, record):
         cursor = connection.cursor()
         for statement in statements:
@@ -56,6 +56,6 @@ class ForeignConnection:
         return getattr(self._inner, name)
 
 
-def _like_mysqlclient():
-    """mysqlclient has no wheels."""
+def _fake_mysqlclient():
+    """Return a stand-in for mysqlclient, which has no wheels."""
     return SimpleNamespace(**{**vars(pymysql), "connect": ForeignConnection})

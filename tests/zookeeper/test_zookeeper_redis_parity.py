@@ -1,4 +1,4 @@
-"""Owners, jobs, events and the command behave on ZooKeeper as they do on Redis."""
+"""Ownership, jobs, events and the CLI behave on ZooKeeper as they do on Redis."""
 
 import asyncio
 import json
@@ -29,13 +29,13 @@ def url(zookeepers):
     zookeeper.close()
 
 
-def command(url, *words):
-    result = CliRunner().invoke(cli, [*words, "--node", url, "--json"], catch_exceptions=False)
+def run_cli(url, *arguments):
+    result = CliRunner().invoke(cli, [*arguments, "--node", url, "--json"], catch_exceptions=False)
     return result.exit_code, [json.loads(line) for line in result.stdout.splitlines()]
 
 
-def test_a_reentrant_lock_counts_holds_through_any_object(people):
-    locks, one, two = [people.lock("ReentrantLock") for _ in range(2)], people.new(), people.new()
+def test_a_reentrant_lock_counts_holds_through_any_object(callers):
+    locks, one, two = [callers.lock("ReentrantLock") for _ in range(2)], callers.new(), callers.new()
     assert all(one.do(lock.acquire) for lock in locks)
     assert two.do(lambda: locks[0].hold_count) == 0
     for left, lock in zip((1, 0), locks, strict=True):
@@ -46,12 +46,12 @@ def test_a_reentrant_lock_counts_holds_through_any_object(people):
     assert not two.do(locks[0].locked)
 
 
-def test_a_writer_may_read_and_a_reader_does_not_wait_for_itself(people):
-    lock, one, two = people.lock("ReadWriteLock"), people.new(), people.new()
+def test_writer_may_also_read_but_upgrading_a_read_lock_raises(callers):
+    lock, one, two = callers.lock("ReadWriteLock"), callers.new(), callers.new()
     assert one.do(lock.write.acquire)
     assert one.do(lock.read.acquire)
     one.do(lock.write.release)
-    assert not two.do(people.lock(blocking=False).acquire)
+    assert not two.do(callers.lock(blocking=False).acquire)
     with pytest.raises(LockError, match="wait for itself"):
         one.do(lock.write.acquire)
     one.do(lock.read.release)
@@ -59,13 +59,13 @@ def test_a_writer_may_read_and_a_reader_does_not_wait_for_itself(people):
 
 
 def test_a_lock_excludes_readers_and_writers_but_no_semaphore_of_its_name(url):
-    sides = zookeeper.ReadWriteLock(url, "name", blocking=False)
+    rw_lock = zookeeper.ReadWriteLock(url, "name", blocking=False)
     with zookeeper.Lock(url, "name"), zookeeper.Semaphore(url, "name", 1):
-        assert not sides.read.acquire()
-        assert not sides.write.acquire()
+        assert not rw_lock.read.acquire()
+        assert not rw_lock.write.acquire()
 
 
-def test_a_call_acts_for_the_task_that_made_it(url):
+def test_lock_belongs_to_the_calling_task_even_under_gather(url):
     async def main():
         servers = redbolt.asyncio.connect(url)
         for lock in servers.lock("a"), servers.multi_lock("a", "b"):
@@ -77,12 +77,12 @@ def test_a_call_acts_for_the_task_that_made_it(url):
     asyncio.run(main())
 
 
-def test_max_hold_frees_the_lock_and_reports_it(people):
+def test_max_hold_frees_the_lock_and_reports_it(callers):
     reasons = queue.SimpleQueue()
-    lock, one = people.lock(max_hold=0.1, on_lost=lambda claim, reason: reasons.put(reason)), people.new()
+    lock, one = callers.lock(max_hold=0.1, on_lost=lambda claim, reason: reasons.put(reason)), callers.new()
     assert one.do(lock.acquire)
     assert "max_hold" in reasons.get(timeout=10)
-    assert people.new().do(people.lock(blocking_timeout=10).acquire)
+    assert callers.new().do(callers.lock(blocking_timeout=10).acquire)
     with pytest.raises(LockLost):
         one.do(lock.release)
 
@@ -94,7 +94,7 @@ def test_a_normal_exit_frees_the_lock(url):
     assert not zookeeper.Lock(url, "job").locked()
 
 
-def test_watchers_and_folders_do_not_pile_up(url, operator):
+def test_watchers_and_parent_znodes_stay_bounded(url, admin_client):
     with zookeeper.Lock(url, "job") as lock:
         for _ in range(10):
             assert not zookeeper.Lock(url, "job").acquire(blocking_timeout=0.03)
@@ -102,10 +102,10 @@ def test_watchers_and_folders_do_not_pile_up(url, operator):
     for number in range(70):
         with zookeeper.Lock(url, f"order:{number}"):
             pass
-    assert len(operator.get_children(lock._folder.removesuffix("/job"))) == 64
+    assert len(admin_client.get_children(lock._folder.removesuffix("/job"))) == 64
 
 
-def test_once_remembers_only_a_success(url):
+def test_once_records_only_a_successful_run(url):
     async def in_task():
         return "ran"
 
@@ -125,18 +125,18 @@ def test_a_cron_job_is_run_shown_and_reset(url):
 
     once = redbolt.once(lambda: url, "report", cron="@yearly", tz="Asia/Shanghai")
     job = once(lambda: "ran")
-    assert command(url, "reset", "report")[0] == 1
+    assert run_cli(url, "reset", "report")[0] == 1
     with pytest.raises(ZeroDivisionError):
         once(lambda: 1 / 0)()
     assert [asyncio.run(once(in_task)()), job()] == ["ran", None]
-    [row] = command(url, "who", "report")[1]
+    [row] = run_cli(url, "who", "report")[1]
     assert row["last_run"] < row["rests_until"] < row["next_run"]
     assert row["next_run"].endswith("-12-31T16:00:00Z")
-    assert command(url, "reset", "report")[0] == 0
+    assert run_cli(url, "reset", "report")[0] == 0
     assert [job(), job()] == ["ran", None]
 
 
-def test_a_job_outlasts_a_stall_and_logs_a_far_call(zookeepers, url, caplog):
+def test_cron_job_survives_a_stall_and_logs_an_off_schedule_call(zookeepers, url, caplog):
     job = redbolt.once(url, "report", cron=f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")(lambda: "ran")
     zookeepers.pause()
     threading.Timer(1.5, zookeepers.resume).start()  # an attempt takes a second at most
@@ -144,16 +144,16 @@ def test_a_job_outlasts_a_stall_and_logs_a_far_call(zookeepers, url, caplog):
     assert "job 'report' was called at" in caplog.text
 
 
-def test_the_lead_moves_after_a_loss_and_a_close(url):
+def test_leadership_moves_after_a_loss_and_after_close(url):
     changes = []
 
     async def main():
         with redbolt.leader(url, "lead", changes.append) as first:
             assert first.wait(10)
             async with redbolt.asyncio.leader(url, "lead") as second:
-                while not command(url, "who", "lead")[1][0]["waiting"]:
+                while not run_cli(url, "who", "lead")[1][0]["waiting"]:
                     assert not await second.wait(0.05)
-                assert command(url, "unlock", "lead", "--yes")[0] == 0
+                assert run_cli(url, "unlock", "lead", "--yes")[0] == 0
                 assert await second.wait(10)
                 eventually(lambda: changes == [True, False])
             assert first.wait(10)
@@ -161,38 +161,48 @@ def test_the_lead_moves_after_a_loss_and_a_close(url):
     asyncio.run(main())
 
 
-def test_events(url):
+def test_observer_gets_acquired_refused_released_and_lost_events(url):
     events = []
     stop = redbolt.observe(events.append)
     try:
         with zookeeper.Lock(url, "job"):
             assert redbolt.locked(url, "job", busy="skip")(lambda: "ran")() is None
         with pytest.raises(LockLost), zookeeper.Lock(url, "job"):
-            command(url, "unlock", "job", "--yes")
+            run_cli(url, "unlock", "job", "--yes")
     finally:
         stop()
     assert [event.what for event in events] == ["acquired", "refused", "released", "acquired", "lost"]
 
 
-def test_the_command(url):
+def test_cli_ls_who_doctor_and_run_work_on_zookeeper(url):
     def run(*options):
-        words = ["run", "a/b.c", "--node", url, *options, "--", "sh", "-c", "sleep 0.3; echo $REDBOLT_FENCE"]
-        return subprocess.run([sys.executable, "-m", "redbolt", *words], capture_output=True, timeout=60)
+        arguments = [
+            "run",
+            "a/b.c",
+            "--node",
+            url,
+            *options,
+            "--",
+            "sh",
+            "-c",
+            "sleep 0.3; echo $REDBOLT_FENCE",
+        ]
+        return subprocess.run([sys.executable, "-m", "redbolt", *arguments], capture_output=True, timeout=60)
 
     with zookeeper.Lock(url, "a/b.c") as lock:
         fence = lock.fence
-        assert [row["name"] for row in command(url, "ls", "a*")[1]] == ["a/b.c"]
-        assert command(url, "ls", "b*") == (0, [])
+        assert [row["name"] for row in run_cli(url, "ls", "a*")[1]] == ["a/b.c"]
+        assert run_cli(url, "ls", "b*") == (0, [])
         assert run("--no-wait").returncode == 75
-    assert command(url, "who", "a/b.c")[0] == 1
-    assert command(url, "doctor")[0] == 0
+    assert run_cli(url, "who", "a/b.c")[0] == 1
+    assert run_cli(url, "doctor")[0] == 0
     assert int(run("--every", "1h").stdout) > fence
     again = run("--every", "1h")
     assert (again.returncode, again.stdout) == (0, b"")
 
 
 @pytest.mark.parametrize(("tasks", "warnings"), [(1, 0), (3, 1)])
-def test_a_blocking_reentrant_lock_warns_of_several_tasks(url, caplog, tasks, warnings):
+def test_sync_reentrant_lock_warns_if_several_tasks_share_it(url, caplog, tasks, warnings):
     async def request():
         with zookeeper.ReentrantLock(url, "name"), zookeeper.ReentrantLock(url, "name", timeout=7):
             await asyncio.sleep(0)
@@ -205,7 +215,7 @@ def test_a_blocking_reentrant_lock_warns_of_several_tasks(url, caplog, tasks, wa
     assert sum("redbolt.asyncio" in text for text in caplog.messages) == warnings
 
 
-def test_the_result_of_connect_is_a_server_and_has_the_decorators(url):
+def test_connect_result_works_as_a_client_and_has_the_decorators(url):
     servers = redbolt.connect(url, prefix="shop:")
     is_locked = zookeeper.Lock(url, "shop:a").locked
     with zookeeper.Lock(servers, "a"):
@@ -217,8 +227,8 @@ def test_the_result_of_connect_is_a_server_and_has_the_decorators(url):
         assert is_locked()
 
 
-def test_both_errors_of_a_producer_and_its_worker_name_a_step_that_works(people):
-    semaphore, producer, worker = people.lock("Semaphore", 3), people.new(), people.new()
+def test_semaphore_ownership_errors_suggest_a_working_alternative(callers):
+    semaphore, producer, worker = callers.lock("Semaphore", 3), callers.new(), callers.new()
     assert producer.do(semaphore.acquire)
     with pytest.raises(LockError, match=r"object for each permit.*thread_local=False"):
         producer.do(semaphore.acquire)
@@ -226,29 +236,29 @@ def test_both_errors_of_a_producer_and_its_worker_name_a_step_that_works(people)
         worker.do(semaphore.release)
     producer.do(semaphore.release)
 
-    permits = [people.lock("Semaphore", 3, thread_local=False) for _ in range(3)]
+    permits = [callers.lock("Semaphore", 3, thread_local=False) for _ in range(3)]
     assert all(producer.do(permit.acquire) for permit in permits)
     for free, permit in enumerate(permits, 1):
         worker.do(permit.release)
         assert worker.do(semaphore.available) == free
 
 
-def test_a_release_by_another_caller_names_thread_local_only_where_it_works(people):
-    holder, other = people.new(), people.new()
+def test_not_owned_error_suggests_thread_local_only_where_it_works(callers):
+    holder, other = callers.new(), callers.new()
     with pytest.raises(LockError, match="thread_local=False"):
-        other.do(people.lock().release)
+        other.do(callers.lock().release)
     with pytest.raises(LockError, match=r"not held by this \w+$"):
-        other.do(people.lock("ReentrantLock").release)
+        other.do(callers.lock("ReentrantLock").release)
 
-    lock = people.lock(thread_local=False)
+    lock = callers.lock(thread_local=False)
     assert holder.do(lock.acquire)
     other.do(lock.release)
     assert not other.do(lock.locked)
 
 
-def test_acquire_with_timeout_names_blocking_timeout_and_no_private_class(people):
-    caller = people.new()
-    for lock in people.lock(), people.module.MultiLock(people.lock()):
+def test_timeout_argument_of_acquire_raises_and_suggests_blocking_timeout(callers):
+    caller = callers.new()
+    for lock in callers.lock(), callers.module.MultiLock(callers.lock()):
         with pytest.raises(TypeError, match=r"^acquire\(\) got .* 'timeout': .*blocking_timeout="):
             caller.do(partial(lock.acquire, timeout=1))
         assert caller.do(partial(lock.acquire, blocking_timeout=5))

@@ -1,5 +1,6 @@
-"""Buyers who all come at once, each in the transaction of a request. Arguments: the port of PgBouncer, and
-the alias from which the locks are made. Prints the errors as JSON.
+"""Concurrent buyers, each inside a request's transaction. Prints the errors as JSON.
+
+Arguments: the port of PgBouncer, the database alias for the locks, and the number of buyers.
 """
 
 import json
@@ -16,12 +17,12 @@ from tests.support.docs import block_with
 
 PORT, ALIAS, BUYERS = sys.argv[1], sys.argv[2], int(sys.argv[3])
 ARTICLES = 10
-POOL = 20
+POOL_SIZE = 20
 
 recipe = {}
 exec(block_with("docs/sql.md", "def under_lock").replace('["locks"]', f'["{ALIAS}"]'), recipe)
-login = {"HOST": "127.0.0.1", "PORT": PORT, "PASSWORD": "secret"}
-settings.configure(DATABASES={alias: given | login for alias, given in recipe["DATABASES"].items()})
+overrides = {"HOST": "127.0.0.1", "PORT": PORT, "PASSWORD": "secret"}
+settings.configure(DATABASES={alias: given | overrides for alias, given in recipe["DATABASES"].items()})
 django.setup()
 
 arrivals = threading.Semaphore(0)
@@ -36,7 +37,7 @@ def request(number):
     article = number % ARTICLES
     try:
         with transaction.atomic(), connection.cursor() as cursor:
-            cursor.execute("SELECT 1")  # as the look-up of the user does
+            cursor.execute("SELECT 1")  # simulates the request's user lookup
             arrivals.release()
             assert pool_is_full.wait(60)
             recipe["under_lock"](f"article:{article}", sell)
@@ -48,7 +49,7 @@ def request(number):
 
 with ThreadPoolExecutor(BUYERS) as threads:
     results = threads.map(request, range(BUYERS))
-    for _ in range(POOL):
+    for _ in range(POOL_SIZE):
         assert arrivals.acquire(timeout=60)
     pool_is_full.set()
     print(json.dumps([error for error in results if error]))

@@ -11,7 +11,7 @@ from tests.support.clients import eventually
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
-SERVE = """
+COMMAND_LOOP = """
 for line in sys.stdin:
     if line == "release\\n":
         lock.release()
@@ -19,16 +19,18 @@ for line in sys.stdin:
     else:
         print(str(lock.acquire(int(line) > 0, int(line) or None)).lower(), flush=True)
 """
-KAZOO = """
+KAZOO_SETUP = """
 import sys, kazoo.client
 client = kazoo.client.KazooClient(sys.argv[1])
 client.start()
 lock = client.Lock(sys.argv[2], extra_lock_patterns=["-lock-"])
 """
-OLD = "import sys, redbolt.zookeeper as z; url = 'zk://' + sys.argv[1]; lock = z.{}; lock.locked()"
+OLD_RELEASE_SETUP = (
+    "import sys, redbolt.zookeeper as z; url = 'zk://' + sys.argv[1]; lock = z.{}; lock.locked()"
+)
 
 
-def check_exclusion(command, lock, operator, env=None):
+def check_exclusion(command, lock, admin_client, env=None):
     command = [*command, lock._hosts, lock._folder]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env) as peer:
 
@@ -40,7 +42,7 @@ def check_exclusion(command, lock, operator, env=None):
             with lock:
                 assert ask(0) == "false"
                 print(30, file=peer.stdin, flush=True)
-                eventually(lambda: len(operator.get_children(lock._folder)) == 2, 10)
+                eventually(lambda: len(admin_client.get_children(lock._folder)) == 2, 10)
             assert peer.stdout.readline() == "true\n"
             assert not lock.acquire(blocking_timeout=0.1)
             assert lock.holder().token
@@ -50,16 +52,16 @@ def check_exclusion(command, lock, operator, env=None):
             zookeeper.close()
 
 
-def test_kazoo(operator):
-    lock = zookeeper.Lock(operator, "job", path="/locks/kazoo")
-    check_exclusion([sys.executable, "-c", KAZOO + SERVE], lock, operator)
+def test_kazoo_lock_and_redbolt_lock_exclude_each_other(admin_client):
+    lock = zookeeper.Lock(admin_client, "job", path="/locks/kazoo")
+    check_exclusion([sys.executable, "-c", KAZOO_SETUP + COMMAND_LOOP], lock, admin_client)
 
 
-def test_curator(zookeepers, operator):
+def test_curator_lock_and_redbolt_lock_exclude_each_other(zookeepers, admin_client):
     if why := redisson.missing():
         pytest.skip(why)
     check_exclusion(
-        curator.command(), zookeeper.ReentrantLock(zookeepers.url, "job", path="/locks/java"), operator
+        curator.command(), zookeeper.ReentrantLock(zookeepers.url, "job", path="/locks/java"), admin_client
     )
 
 
@@ -72,6 +74,6 @@ def test_curator(zookeepers, operator):
         ("ReadWriteLock(url, 'old').read", lambda url: zookeeper.ReadWriteLock(url, "old").write),
     ],
 )
-def test_the_old_release(zookeepers, operator, old, new):
-    command = [sys.executable, "-c", OLD.format(old) + SERVE]
-    check_exclusion(command, new(zookeepers.url), operator, old_release.environment())
+def test_old_release_and_current_locks_exclude_each_other(zookeepers, admin_client, old, new):
+    command = [sys.executable, "-c", OLD_RELEASE_SETUP.format(old) + COMMAND_LOOP]
+    check_exclusion(command, new(zookeepers.url), admin_client, old_release.environment())
