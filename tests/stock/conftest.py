@@ -5,7 +5,7 @@ import pytest
 
 @pytest.fixture
 def new_stock(actors, valkey, request):
-    """Makes a stock for threads or tasks: ``new_stock(url, **options)``.
+    """Return a factory of stocks for threads or tasks: ``new_stock(url, **options)``.
 
     Its server is `valkey` by default, or `node` in a test that has the `server_clock`.
     """

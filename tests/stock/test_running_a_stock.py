@@ -1,6 +1,4 @@
-"""What docs/running-a-stock.md says: the warehouse, a rebuild, a full server, and how long orders are
-kept.
-"""
+"""The claims of docs/running-a-stock.md: adjustments, a rebuild, a full server, and order retention."""
 
 import json
 import sqlite3
@@ -16,13 +14,13 @@ from tests.support.clients import raw
 from tests.support.docs import blocks
 
 
-def recipe(word, url):
+def load_recipe(word, url):
     [block] = [block for block in blocks("docs/running-a-stock.md") if word in block.code]
     exec(block.code.replace("redis://localhost:6379", url), names := {})
     return names
 
 
-def test_an_adjustment_is_whole_and_leaves_reservations(new_stock):
+def test_adjust_is_atomic_and_keeps_reservations(new_stock):
     stock = new_stock()
     stock.add({"chair": 5, "lamp": 1})
     stock.reserve({"chair": 4}, id="cart")
@@ -36,7 +34,7 @@ def test_an_adjustment_is_whole_and_leaves_reservations(new_stock):
     assert stock.available("chair") == 2
 
 
-def test_an_adjustment_is_logged_as_a_recount(new_stock, valkey):
+def test_adjust_is_logged_as_a_set_event(new_stock, valkey):
     stock = new_stock(log="log")
     stock.add({"chair": 5})
     stock.reserve({"chair": 1}, id="cart")
@@ -46,14 +44,15 @@ def test_an_adjustment_is_logged_as_a_recount(new_stock, valkey):
     assert [json.loads(entry[field]) for field in (b"cart", b"change")] == [{"chair": 2}, {"chair": -3}]
 
 
-def test_following_a_till_during_a_sale_oversells_nothing(valkey):
-    names = recipe("def follow", valkey.url)
+def test_point_of_sale_adjustments_during_a_sale_oversell_nothing(valkey):
+    names = load_recipe("def follow", valkey.url)
     stock, follow = names["stock"], names["follow"]
     stock.add({"seat": 200})
 
     def buy(number):
         if number % 4 == 0:
-            follow({"id": f"till-{number // 8}-seat", "differences": {"seat": -1}})  # each comes twice
+            # Each event is delivered twice.
+            follow({"id": f"till-{number // 8}-seat", "differences": {"seat": -1}})
         with suppress(redbolt.OutOfStock):
             return bool(stock.take({"seat": 1}))
         return False
@@ -65,8 +64,8 @@ def test_following_a_till_during_a_sale_oversells_nothing(valkey):
     assert (sold + at_till, stock.available("seat")) == (200, 0)
 
 
-def test_a_rebuild_leaves_the_copy_and_the_server_in_agreement(valkey):
-    rebuild = recipe("def rebuild", valkey.url)
+def test_rebuild_recipe_restores_counts_without_adding_log_entries(valkey):
+    rebuild = load_recipe("def rebuild", valkey.url)
     raw(valkey, "FLUSHALL")
     with closing(rebuild["database"]), closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE changes (article TEXT, change INTEGER)")
@@ -84,7 +83,7 @@ def test_no_call_shortens_the_time_for_which_an_order_is_kept(new_stock, valkey,
     shop.add({"chair": 9})
     for id in "other", "order":
         shop.reserve({"chair": 2}, id=id)
-    webhook.take({"chair": 1})  # its later calls are usual ones
+    webhook.take({"chair": 1})  # the later calls of this stock take the fast path
     if then == "refund":
         shop.confirm("order")
 
@@ -108,7 +107,7 @@ def test_cancelling_an_unknown_order_is_logged_once_a_minute(new_stock, caplog, 
 
 @pytest.mark.slow
 @pytest.mark.gate
-def test_a_full_server_is_an_outage_in_which_reservations_can_end(new_stock):
+def test_out_of_memory_server_refuses_sales_but_allows_confirm_and_release(new_stock):
     with LocalNodes() as nodes:
         stock = new_stock(nodes[0].url, log="log", node_timeout=1.5)
         stock.add({"seat": 3})

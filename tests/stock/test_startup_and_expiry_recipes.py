@@ -13,14 +13,14 @@ from tests.support.docs import block_with
 pytestmark = pytest.mark.usefixtures("forced_engine")
 
 
-def recipe(text, valkey):
+def load_recipe(text, valkey):
     names = {}
     exec(block_with("docs/running-a-stock.md", text).replace("redis://localhost:6379", valkey.url), names)
     return names
 
 
 def test_workers_that_start_during_a_sale_load_the_count_once(valkey):
-    names = recipe("def load", valkey)
+    names = load_recipe("def load", valkey)
     stock = redbolt.Stock(valkey.url)
 
     def start_and_sell(number):
@@ -37,7 +37,7 @@ def test_workers_that_start_during_a_sale_load_the_count_once(valkey):
 
 
 def test_only_expired_orders_are_closed_while_payments_arrive(valkey):
-    names = recipe("def close_expired", valkey)
+    names = load_recipe("def close_expired", valkey)
     stock = names["stock"]
     stock.add({"chair": 50})
     racing = [f"order-{number}" for number in range(30)]

@@ -14,7 +14,7 @@ import valkey as valkey_py
 import redbolt
 from redbolt import OrderEnded, OrderMismatch, OutOfStock, OverLimit, SetupError
 from redbolt.local import isolated_locks
-from tests.stock.inspection import data
+from tests.stock.helpers import dump_keys
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
@@ -35,13 +35,13 @@ def test_a_cart_is_taken_whole_or_not_at_all(new_stock, valkey):
 
 
 @each_api
-def test_an_id_is_remembered(new_stock, valkey):
+def test_repeated_id_returns_the_same_result_and_rejects_a_different_call(new_stock, valkey):
     stock, other = new_stock(), new_stock()
     assert stock.add({"chair": 9, 7: 9}, id="delivery") == other.add({"chair": 9, 7: 9}, id="delivery")
     assert stock.take({"chair": 2, 7: 1}, id=17) == {"chair": 7, 7: 8}
     stock.take({"chair": 1})
     assert other.take({"7": 1, "chair": 2}, id="17") == {"chair": 7, "7": 8}
-    before = data(valkey)
+    before = dump_keys(valkey)
     for call in (
         lambda: stock.take({"chair": 2}, id=17),
         lambda: stock.take({"chair": 2, 7: 1}, id=17, customer="ann"),
@@ -52,12 +52,12 @@ def test_an_id_is_remembered(new_stock, valkey):
     ):
         with pytest.raises(OrderMismatch, match="use a new id"):
             call()
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
     assert 86_000 < raw(valkey, "TTL", "redbolt_stock:{stock:}:order:17") <= 86_400
 
 
 @each_api
-def test_an_id_is_forgotten_after_keep(new_stock, valkey):
+def test_id_can_be_reused_after_the_keep_period(new_stock, valkey):
     stock = new_stock(keep=timedelta(milliseconds=5))
     stock.add({"chair": 9})
     stock.take({"chair": 1}, id="a")
@@ -66,7 +66,7 @@ def test_an_id_is_forgotten_after_keep(new_stock, valkey):
 
 
 @each_api
-def test_a_refusal_does_not_use_up_its_id(new_stock):
+def test_id_can_be_reused_after_out_of_stock(new_stock):
     stock = new_stock()
     with pytest.raises(OutOfStock):
         stock.take({"chair": 2}, id="a")
@@ -93,7 +93,7 @@ def test_cancel_returns_the_goods_once(new_stock, valkey, state):
 
 
 @each_api
-def test_a_cancel_that_overtakes_its_order_stops_it(new_stock):
+def test_cancel_that_arrives_before_its_order_prevents_the_sale(new_stock):
     stock = new_stock()
     stock.add({"chair": 1})
     with pytest.raises(OrderEnded, match="is not known"):
@@ -105,7 +105,7 @@ def test_a_cancel_that_overtakes_its_order_stops_it(new_stock):
 
 
 @each_api
-def test_a_reservation_ends_by_itself(new_stock):
+def test_reservation_expires_after_its_ttl(new_stock):
     stock = new_stock()
     stock.add({"chair": 3})
     assert stock.reserve({"chair": 1}, id="kept", ttl="1h") == {"chair": 2}
@@ -151,8 +151,11 @@ def test_the_log_has_each_change_once(new_stock, valkey):
         stock.take({"chair": 8})
     with redis.Redis.from_url(valkey.url, decode_responses=True) as client:
         entries = [entry for _, entry in client.xrange("changes")]
-    said = [(one["event"], one["id"], json.loads(one["cart"])["chair"], one["customer"]) for one in entries]
-    assert said == [
+    events = [
+        (entry["event"], entry["id"], json.loads(entry["cart"])["chair"], entry["customer"])
+        for entry in entries
+    ]
+    assert events == [
         ("add", "", 9, ""), ("take", "a", 1, "5"), ("reserve", "b", 2, ""), ("confirm", "b", 2, ""),
         ("cancel", "a", 1, "5"), ("reserve", "c", 4, ""), ("extend", "c", 4, ""), ("expire", "", 4, ""),
     ]  # fmt: skip
@@ -170,18 +173,18 @@ def test_a_call_is_one_request_that_declares_its_keys(new_stock, valkey):
         stock.take(cart, id="a", customer="ann", limit=9)
         stock.reserve(cart, id="b", customer="ann", limit=9)
         stock.confirm("b")
-        seen = [words for words in monitor.seen() if words[0] != "PING"]
-    assert [words[0] for words in seen if words[0][0] != "."] == ["EVALSHA"] * 3
-    for name, *words in seen:
+        seen = [arguments for arguments in monitor.seen() if arguments[0] != "PING"]
+    assert [arguments[0] for arguments in seen if arguments[0][0] != "."] == ["EVALSHA"] * 3
+    for name, *arguments in seen:
         if name == "EVALSHA":
-            declared = words[2 : 2 + int(words[1])]
+            declared = arguments[2 : 2 + int(arguments[1])]
         elif name != ".TIME":
-            assert words[0] in declared
+            assert arguments[0] in declared
 
 
 @each_api
 @pytest.mark.slow
-def test_calls_without_an_id_leave_nothing_that_piles_up(new_stock, valkey):
+def test_calls_without_an_id_share_one_expiring_receipt(new_stock, valkey):
     new_stock().add({"chair": 300})
     for _ in range(300):
         new_stock().take({"chair": 1})
@@ -190,7 +193,7 @@ def test_calls_without_an_id_leave_nothing_that_piles_up(new_stock, valkey):
 
 
 @each_api
-def test_the_largest_cart(new_stock):
+def test_cart_of_the_maximum_size_can_be_added_taken_and_cancelled(new_stock):
     stock = new_stock(lock="lock:{article}")
     cart = {uuid.UUID(int=number): 10**15 - 1 for number in range(1000)}
     with pytest.raises(OutOfStock) as caught:
@@ -203,7 +206,7 @@ def test_the_largest_cart(new_stock):
     assert stock.available(uuid.UUID(int=999)) == 10**15 - 1
 
 
-def test_nothing_is_oversold(new_stock):
+def test_concurrent_buyers_never_oversell(new_stock):
     new_stock().add({"chair": 150})
 
     def buy(number):
@@ -213,9 +216,9 @@ def test_nothing_is_oversold(new_stock):
             return None
 
     with ThreadPoolExecutor(16) as pool:
-        answers = list(pool.map(buy, range(400)))
-    assert sorted(left for left in answers[:200] if left is not None) == list(range(150))
-    assert answers[:200] == answers[200:]
+        results = list(pool.map(buy, range(400)))
+    assert sorted(left for left in results[:200] if left is not None) == list(range(150))
+    assert results[:200] == results[200:]
 
 
 @pytest.mark.parametrize(
@@ -246,7 +249,7 @@ def test_a_wrong_argument_changes_nothing(valkey, cart, options, error, text):
     assert stock.available("chair") == 5
 
 
-def test_a_reservation_needs_an_id_and_a_time(valkey):
+def test_reserve_requires_an_id_and_a_valid_ttl(valkey):
     stock = redbolt.Stock(valkey.url)
     with pytest.raises(TypeError, match="id must be"):
         stock.reserve({"chair": 1}, id=None)
@@ -268,18 +271,18 @@ def test_a_reservation_needs_an_id_and_a_time(valkey):
     ids=str,
 )
 @pytest.mark.every_case
-def test_a_key_that_holds_something_else_changes_nothing(new_stock, valkey, command):
+def test_key_with_foreign_data_raises_setup_error_and_changes_nothing(new_stock, valkey, command):
     raw(valkey, "MSET", "stock:chair", 5, "stock:lamp", 5)
     raw(valkey, "DEL", command[1])
     raw(valkey, *command)
-    before = data(valkey)
+    before = dump_keys(valkey)
     with pytest.raises(SetupError, match="Nothing was changed") as caught:
         new_stock(log="changes").reserve({"chair": 1, "lamp": 1}, id="a", customer="ann", limit=5)
     assert command[1].startswith("redbolt") or repr(command[1]) in str(caught.value)
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
-def test_a_count_stays_exact(new_stock):
+def test_large_counts_stay_exact_and_overflow_is_refused(new_stock):
     stock = new_stock()
     for _ in range(4):
         stock.add({"grain": 10**15})
@@ -289,7 +292,7 @@ def test_a_count_stays_exact(new_stock):
     assert stock.available("chair") == 0
 
 
-def test_usual_spellings_of_names(valkey):
+def test_item_names_may_be_enums_bytes_or_integers(valkey):
     class Colour(enum.StrEnum):
         RED = "red"
 
@@ -299,12 +302,12 @@ def test_usual_spellings_of_names(valkey):
 
 
 @pytest.mark.parametrize("lock", ["lock:{sku}", "lock:{}", "stock:{article}"])
-def test_a_lock_that_cannot_be_meant_is_refused(valkey, lock):
+def test_invalid_lock_name_template_is_refused(valkey, lock):
     with pytest.raises(ValueError, match="lock must"):
         redbolt.Stock(valkey.url, lock=lock)
 
 
-def test_from_connect(valkey):
+def test_stock_and_limiter_inherit_the_options_of_connect(valkey):
     servers = redbolt.connect(valkey.url, prefix="shop:", timeout=5, blocking_timeout=0)
     stock = servers.stock(log="changes", lock="lock:{article}")
     stock.add({"chair": 1})
@@ -317,7 +320,7 @@ def test_from_connect(valkey):
 
 
 @pytest.mark.slow
-def test_it_is_pickled_and_isolated_as_a_lock_is(valkey):
+def test_stock_and_limiter_support_pickling_and_isolated_locks(valkey):
     stock = pickle.loads(pickle.dumps(redbolt.Stock(valkey.url, lock="lock:{article}")))
     limiter = pickle.loads(pickle.dumps(redbolt.RateLimiter(valkey.url, "sms", "1/s")))
     with isolated_locks() as server:
@@ -329,24 +332,24 @@ def test_it_is_pickled_and_isolated_as_a_lock_is(valkey):
     assert repr(stock) == f"<Stock b'stock:*' on {valkey.host}:{valkey.port}>"
 
 
-def test_the_errors_are_those_of_its_client(valkey):
+def test_errors_derive_from_the_base_error_of_the_client_library(valkey):
     with valkey_py.Valkey.from_url(valkey.url) as client, pytest.raises(valkey_py.ValkeyError) as caught:
         redbolt.Stock(client).take({"chair": 1})
     assert pickle.loads(pickle.dumps(caught.value)).short == {"chair": 1}
 
 
-class RestoredByHand(redbolt.Stock):
+class StockWithSetstate(redbolt.Stock):
     def __setstate__(self, state):
         vars(self).update(state)
 
 
-class SavedByHand(redbolt.Stock):
+class StockWithGetstate(redbolt.Stock):
     def __getstate__(self):
         return dict(vars(self))
 
 
-@pytest.mark.parametrize("subclass", [RestoredByHand, SavedByHand])
-def test_a_subclass_may_copy_its_attributes_itself(valkey, subclass):
+@pytest.mark.parametrize("subclass", [StockWithSetstate, StockWithGetstate])
+def test_subclass_with_custom_getstate_or_setstate_can_be_pickled(valkey, subclass):
     stock = subclass(valkey.url, node_timeout=5)
     stock.add({"chair": 2})
     assert pickle.loads(pickle.dumps(stock)).take({"chair": 1}) == {"chair": 1}

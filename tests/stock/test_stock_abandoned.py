@@ -5,7 +5,7 @@ import json
 import pytest
 
 from redbolt import OrderEnded
-from tests.stock.inspection import HOLDS, STATES, expire, logged, refusal
+from tests.stock.helpers import HOLDS_KEY, STATES_KEY, assert_raises, expire, log_entries
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -13,19 +13,19 @@ from tests.support.monitor import Monitor
 pytestmark = each_api
 
 
-def commands_of_a_sale(stock, server):
-    """How many commands the cheapest of some sales runs. One sale in a second does more."""
+def commands_per_sale(stock, server):
+    """Return the fewest commands that any of five sales runs. One sale per second does extra cleanup."""
     stock.take({"grain": 1})
     counts = []
     with Monitor(server) as monitor:
         for _ in range(5):
             stock.take({"grain": 1})
-            counts.append(sum(words[0].startswith(".") for words in monitor.seen()))
+            counts.append(sum(arguments[0].startswith(".") for arguments in monitor.seen()))
     return min(counts)
 
 
 def articles_with_state(server):
-    return {field.decode() for field in raw(server, "HKEYS", STATES)} - {""}
+    return {field.decode() for field in raw(server, "HKEYS", STATES_KEY)} - {""}
 
 
 def abandon(stock, seats, **options):
@@ -51,10 +51,10 @@ def test_a_huge_reservation_does_not_slow_later_sales(new_stock, valkey, end, ha
     stock.add({"grain": 2_000_000, "salt": 1})
     if has_another:
         stock.reserve({"grain": 1}, id="small")
-    usual = commands_of_a_sale(stock, valkey)
+    baseline = commands_per_sale(stock, valkey)
 
     stock.reserve({"grain": 1_000_000}, id="huge")
-    assert commands_of_a_sale(stock, valkey) > usual
+    assert commands_per_sale(stock, valkey) > baseline
 
     if end == "expire":
         expire(stock, "huge")
@@ -62,7 +62,7 @@ def test_a_huge_reservation_does_not_slow_later_sales(new_stock, valkey, end, ha
         stock.change("huge", {"salt": 1})
     else:
         getattr(stock, end)("huge")
-    assert commands_of_a_sale(stock, valkey) == usual
+    assert commands_per_sale(stock, valkey) == baseline
 
 
 def test_reservations_that_were_ended_leave_only_records_that_expire(new_stock, valkey):
@@ -73,13 +73,13 @@ def test_reservations_that_were_ended_leave_only_records_that_expire(new_stock, 
         stock.reserve({end: 5}, id=end)
         getattr(stock, end)(end)
 
-    lasting = {key.decode() for key in raw(valkey, "KEYS", "*") if raw(valkey, "TTL", key) < 0}
-    assert lasting == {f"stock:{end}" for end in ends}
+    persistent_keys = {key.decode() for key in raw(valkey, "KEYS", "*") if raw(valkey, "TTL", key) < 0}
+    assert persistent_keys == {f"stock:{end}" for end in ends}
 
 
 @pytest.mark.parametrize("options", [{}, {"customer": "ann"}], ids=["anonymous", "of a customer"])
 @pytest.mark.slow
-def test_sales_of_other_articles_clear_abandoned_seats(new_stock, valkey, clock, options):
+def test_sales_of_other_items_sweep_expired_reservations(new_stock, valkey, clock, options):
     stock = new_stock()
     seats = [f"seat-{number}" for number in range(120)]
     abandon(stock, seats, **options)
@@ -87,13 +87,13 @@ def test_sales_of_other_articles_clear_abandoned_seats(new_stock, valkey, clock,
 
     sell_something_else(stock, clock, 10)
 
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
     assert not articles_with_state(valkey)
     assert raw(valkey, "MGET", *[f"stock:{seat}" for seat in seats]) == [b"1"] * len(seats)
-    assert refusal(OrderEnded, stock.confirm, seats[0]).state == "expired"
+    assert assert_raises(OrderEnded, stock.confirm, seats[0]).state == "expired"
 
 
-def test_the_search_gets_past_open_reservations_and_keeps_them(new_stock, valkey, clock):
+def test_sweep_skips_open_reservations_and_keeps_them(new_stock, valkey, clock):
     stock = new_stock()
     held = {f"a-{number:03}": 1 for number in range(250)}
     stock.add(held)
@@ -106,17 +106,17 @@ def test_the_search_gets_past_open_reservations_and_keeps_them(new_stock, valkey
     assert stock.counts([*held, "z-000"]) == dict.fromkeys(held, (0, 1)) | {"z-000": (1, 0)}
 
 
-def test_a_seat_that_is_cleared_is_logged_once(new_stock, valkey, clock):
+def test_swept_reservation_is_logged_once(new_stock, valkey, clock):
     stock = new_stock(log="changes")
     abandon(stock, ["a", "b"])
 
     sell_something_else(stock, clock, 5)
 
-    returned = [json.loads(entry["cart"]) for entry in logged(valkey) if entry["event"] == "expire"]
+    returned = [json.loads(entry["cart"]) for entry in log_entries(valkey) if entry["event"] == "expire"]
     assert returned == [{"a": 1}, {"b": 1}]
 
 
-def test_a_seat_is_not_cleared_while_its_lock_is_held(new_stock, valkey, clock):
+def test_item_is_not_swept_while_its_lock_is_held(new_stock, valkey, clock):
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
     abandon(stock, ["seat"])
 
@@ -129,7 +129,7 @@ def test_a_seat_is_not_cleared_while_its_lock_is_held(new_stock, valkey, clock):
     assert raw(valkey, "GET", "stock:seat") == b"1"
 
 
-def test_a_damaged_count_of_an_abandoned_seat_stops_no_sale(new_stock, valkey, clock):
+def test_corrupt_count_found_by_the_sweep_does_not_stop_sales(new_stock, valkey, clock):
     stock = new_stock()
     abandon(stock, ["damaged", "sound"])
     raw(valkey, "SET", "stock:damaged", "text")

@@ -1,11 +1,11 @@
-"""A `Stock` refuses bad input as a whole, and says which article is meant."""
+"""A `Stock` refuses a call with invalid input entirely, and names the offending item."""
 
 from decimal import Decimal
 
 import pytest
 
 from redbolt import SetupError
-from tests.stock.inspection import data, refusal
+from tests.stock.helpers import assert_raises, dump_keys
 from tests.support.actors import each_api
 from tests.support.clients import raw
 
@@ -35,14 +35,14 @@ def calls(stock):
     }
 
 
-def test_a_bad_quantity_names_its_article(calls, valkey):
-    before = data(valkey)
+def test_invalid_quantity_error_names_the_item(calls, valkey):
+    before = dump_keys(valkey)
 
     for name, call in calls.items():
         for quantity in 1.0, float("nan"), "1,200", True, None, [1]:
-            assert "'lamp'" in str(refusal(TypeError, call, {"chair": 1, "lamp": quantity}))
+            assert "'lamp'" in str(assert_raises(TypeError, call, {"chair": 1, "lamp": quantity}))
         for text in "2.5", "1." + "0" * 40 + "1", "NaN", "sNaN", "Infinity":
-            error = refusal(TypeError, call, {"chair": 1, "lamp": Decimal(text)})
+            error = assert_raises(TypeError, call, {"chair": 1, "lamp": Decimal(text)})
             assert "'lamp' must be a whole number" in str(error)
         for quantity in (
             -1 if name == "set" else 0,
@@ -52,25 +52,25 @@ def test_a_bad_quantity_names_its_article(calls, valkey):
             Decimal(-3),
             Decimal("1e999999999"),
         ):
-            assert "'lamp'" in str(refusal(ValueError, call, {"chair": 1, "lamp": quantity}))
+            assert "'lamp'" in str(assert_raises(ValueError, call, {"chair": 1, "lamp": quantity}))
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
-def test_a_whole_decimal_is_a_quantity(stock):
+def test_integral_decimal_is_accepted_as_a_quantity(stock):
     two = {"desk": Decimal("2.00")}
     assert stock.set({"desk": Decimal("1E+1")}) == {"desk": 10}
     assert stock.add(two) == {"desk": 12}
     assert stock.take(two, id="order") == {"desk": 10}
-    assert stock.take({"desk": 2}, id="order") == {"desk": 10}  # the same cart, so a repeat
+    assert stock.take({"desk": 2}, id="order") == {"desk": 10}  # the same cart, so this is a retry
     assert stock.refund("order", two) == {"desk": 12}
     assert stock.reserve(two, id="cart", customer="ann", limit=Decimal(3)) == {"desk": 10}
     assert stock.change("cart", {"desk": Decimal(1)}) == {"desk": 11}
     assert stock.adjust({"desk": Decimal(-4)}) == {"desk": 7}
 
 
-def test_a_bad_article_is_named(calls, stock, valkey):
-    before = data(valkey)
+def test_invalid_item_name_is_shown_in_the_error(calls, stock, valkey):
+    before = dump_keys(valkey)
     articles = [
         (1.5, TypeError, "1.5"),
         (None, TypeError, "None"),
@@ -81,17 +81,17 @@ def test_a_bad_article_is_named(calls, stock, valkey):
 
     for article, kind, shown in articles:
         for call in calls.values():
-            message = str(refusal(kind, call, {"chair": 1, article: 1}))
+            message = str(assert_raises(kind, call, {"chair": 1, article: 1}))
             assert shown in message
             assert len(message) < 300
-        refusal(kind, stock.counts, ["chair", article])
-        refusal(kind, stock.reservations, article)
+        assert_raises(kind, stock.counts, ["chair", article])
+        assert_raises(kind, stock.reservations, article)
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
 def test_a_bad_cart_changes_nothing(calls, valkey):
-    before = data(valkey)
+    before = dump_keys(valkey)
     carts = [
         ({}, ValueError, "from 1 to 1000 items"),
         (dict.fromkeys(range(1001), 1), ValueError, "from 1 to 1000 items"),
@@ -102,55 +102,55 @@ def test_a_bad_cart_changes_nothing(calls, valkey):
 
     for cart, kind, text in carts:
         for call in calls.values():
-            assert text in str(refusal(kind, call, cart))
+            assert text in str(assert_raises(kind, call, cart))
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
 def test_a_bad_id_changes_nothing(stock, valkey):
-    before = data(valkey)
+    before = dump_keys(valkey)
     one = {"chair": 1}
 
     for id, kind in ("", ValueError), ("x" * 4097, ValueError), (1.5, TypeError), (True, TypeError):
-        assert "id must" in str(refusal(kind, stock.release, id))
-        assert "id must" in str(refusal(kind, stock.order, id))
-        assert "id must" in str(refusal(kind, stock.change, id, one))
-        assert "id must" in str(refusal(kind, stock.set, one, id=id))
-        assert "id must" in str(refusal(kind, stock.refund, "sold", one, id=id))
-        assert "order must" in str(refusal(kind, stock.refund, id, one))
+        assert "id must" in str(assert_raises(kind, stock.release, id))
+        assert "id must" in str(assert_raises(kind, stock.order, id))
+        assert "id must" in str(assert_raises(kind, stock.change, id, one))
+        assert "id must" in str(assert_raises(kind, stock.set, one, id=id))
+        assert "id must" in str(assert_raises(kind, stock.refund, "sold", one, id=id))
+        assert "order must" in str(assert_raises(kind, stock.refund, id, one))
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
-def test_counts_does_not_take_one_article_for_a_list(stock):
+def test_counts_rejects_a_single_item_instead_of_a_list(stock):
     for articles in "chair", b"chair", 7, None:
-        assert "a list such as" in str(refusal(TypeError, stock.counts, articles))
+        assert "a list such as" in str(assert_raises(TypeError, stock.counts, articles))
 
 
 @pytest.mark.parametrize("command", [("SET", "stock:lamp", "five"), ("HSET", "stock:lamp", "a", 5)], ids=str)
-def test_a_key_that_holds_no_count_is_named(calls, stock, valkey, command):
+def test_error_names_the_key_that_holds_no_count(calls, stock, valkey, command):
     raw(valkey, "DEL", "stock:lamp")
     raw(valkey, *command)
-    before = data(valkey)
+    before = dump_keys(valkey)
 
-    errors = [refusal(SetupError, call, {"chair": 1, "lamp": 1}) for call in calls.values()]
-    errors.append(refusal(SetupError, stock.change, "held", {"chair": 1}))
-    errors.append(refusal(SetupError, stock.release, "held"))
-    errors.append(refusal(SetupError, stock.counts, ["chair", "lamp"]))
+    errors = [assert_raises(SetupError, call, {"chair": 1, "lamp": 1}) for call in calls.values()]
+    errors.append(assert_raises(SetupError, stock.change, "held", {"chair": 1}))
+    errors.append(assert_raises(SetupError, stock.release, "held"))
+    errors.append(assert_raises(SetupError, stock.counts, ["chair", "lamp"]))
 
     assert {str(error) for error in errors} == {"key 'stock:lamp' does not hold a count. Nothing was changed"}
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
-def test_a_return_that_would_overflow_names_its_article(stock, valkey):
+def test_overflow_error_of_a_refund_change_or_release_names_the_item(stock, valkey):
     raw(valkey, "SET", "stock:lamp", 45 * 10**14)
-    before = data(valkey)
+    before = dump_keys(valkey)
 
     errors = [
-        refusal(ValueError, stock.refund, "sold", {"chair": 1, "lamp": 1}),
-        refusal(ValueError, stock.change, "held", {"chair": 1}),
-        refusal(ValueError, stock.release, "held"),
+        assert_raises(ValueError, stock.refund, "sold", {"chair": 1, "lamp": 1}),
+        assert_raises(ValueError, stock.change, "held", {"chair": 1}),
+        assert_raises(ValueError, stock.release, "held"),
     ]
 
     assert all("'lamp' would exceed" in str(error) for error in errors)
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before

@@ -6,13 +6,13 @@ from collections import Counter
 import pytest
 
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit
-from tests.stock.inspection import HOLDS, data, expire, logged, refusal
+from tests.stock.helpers import HOLDS_KEY, assert_raises, dump_keys, expire, log_entries
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 
 pytestmark = each_api
 
-ANN = {"customer": "ann", "limit": 3}
+ANN_WITH_LIMIT = {"customer": "ann", "limit": 3}
 
 
 @pytest.fixture
@@ -23,8 +23,8 @@ def stock(new_stock):
     return stock
 
 
-def shelf(stock, *articles):
-    """What is available and reserved of each article."""
+def counts_of(stock, *articles):
+    """Return the available and reserved quantities of each item."""
     return list(stock.counts(articles).values())
 
 
@@ -32,31 +32,31 @@ def shelf(stock, *articles):
 
 
 def test_release_ends_a_reservation_once(stock, new_stock):
-    stock.reserve({"chair": 3, "lamp": 1}, id="a", **ANN)
+    stock.reserve({"chair": 3, "lamp": 1}, id="a", **ANN_WITH_LIMIT)
 
     assert stock.release("a") is True
     assert new_stock().release("a") is False
     assert stock.cancel("a") is False
 
-    assert shelf(stock, "chair", "lamp") == [(10, 0), (10, 0)]
-    assert refusal(OrderEnded, stock.confirm, "a").state == "cancelled"
-    assert stock.take({"chair": 3}, **ANN) == {"chair": 7}
+    assert counts_of(stock, "chair", "lamp") == [(10, 0), (10, 0)]
+    assert assert_raises(OrderEnded, stock.confirm, "a").state == "cancelled"
+    assert stock.take({"chair": 3}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-def test_a_late_release_leaves_a_sale_alone(stock, valkey):
-    stock.take({"chair": 1}, id="taken", **ANN)
-    stock.reserve({"chair": 2}, id="confirmed", **ANN)
+def test_release_does_not_undo_a_completed_sale(stock, valkey):
+    stock.take({"chair": 1}, id="taken", **ANN_WITH_LIMIT)
+    stock.reserve({"chair": 2}, id="confirmed", **ANN_WITH_LIMIT)
     stock.confirm("confirmed")
-    before = data(valkey)
+    before = dump_keys(valkey)
 
     assert stock.release("taken") is False
     assert stock.release("confirmed") is False
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
     assert stock.cancel("confirmed") is True
 
 
-def test_release_adds_nothing_to_expired_goods(stock):
+def test_release_of_an_expired_reservation_does_not_return_items_twice(stock):
     stock.reserve({"chair": 3}, id="a")
     expire(stock, "a")
 
@@ -64,17 +64,17 @@ def test_release_adds_nothing_to_expired_goods(stock):
     assert stock.take({"chair": 1}) == {"chair": 9}
 
 
-def test_a_release_that_overtakes_its_reservation_stops_it(stock):
+def test_release_that_arrives_before_its_reservation_prevents_it(stock):
     assert stock.release("a") is False
 
-    assert refusal(OrderEnded, stock.reserve, {"chair": 1}, id="a").state == "cancelled"
-    assert shelf(stock, "chair") == [(10, 0)]
+    assert assert_raises(OrderEnded, stock.reserve, {"chair": 1}, id="a").state == "cancelled"
+    assert counts_of(stock, "chair") == [(10, 0)]
 
 
 # ---- change ----
 
 
-def test_change_swaps_the_cart_and_keeps_the_end(stock):
+def test_change_replaces_the_cart_and_keeps_the_expiry_time(stock):
     stock.add({"sofa": 2})
     stock.reserve({"chair": 7, "lamp": 4}, id="a", ttl="1h", customer="ann")
     before = stock.order("a")
@@ -82,11 +82,11 @@ def test_change_swaps_the_cart_and_keeps_the_end(stock):
     assert stock.change("a", {"sofa": 1, "chair": 10}) == {"chair": 0, "sofa": 1}
 
     assert stock.order("a") == before._replace(cart={"chair": 10, "sofa": 1})
-    assert shelf(stock, "chair", "lamp", "sofa") == [(0, 10), (10, 0), (1, 1)]
+    assert counts_of(stock, "chair", "lamp", "sofa") == [(0, 10), (10, 0), (1, 1)]
 
 
 @pytest.mark.parametrize(("end", "chairs"), [("confirm", 8), ("release", 10), ("cancel", 10), ("expire", 10)])
-def test_a_changed_reservation_ends_with_its_new_cart(stock, end, chairs):
+def test_ending_a_changed_reservation_applies_the_new_cart(stock, end, chairs):
     stock.reserve({"chair": 5, "lamp": 4}, id="a")
     stock.change("a", {"chair": 2})
 
@@ -95,30 +95,36 @@ def test_a_changed_reservation_ends_with_its_new_cart(stock, end, chairs):
     else:
         getattr(stock, end)("a")
 
-    assert shelf(stock, "chair", "lamp") == [(chairs, 0), (10, 0)]
+    assert counts_of(stock, "chair", "lamp") == [(chairs, 0), (10, 0)]
 
 
 def test_a_change_that_lacks_goods_keeps_the_old_cart(stock, valkey):
     stock.reserve({"chair": 4, "lamp": 4}, id="a")
-    before = data(valkey)
+    before = dump_keys(valkey)
 
-    assert refusal(OutOfStock, stock.change, "a", {"chair": 12, "sofa": 1}).short == {"chair": 2, "sofa": 1}
-    assert data(valkey) == before
+    assert assert_raises(OutOfStock, stock.change, "a", {"chair": 12, "sofa": 1}).short == {
+        "chair": 2,
+        "sofa": 1,
+    }
+    assert dump_keys(valkey) == before
 
 
-def test_change_keeps_the_limit_of_the_reservation(stock):
-    stock.take({"chair": 1}, **ANN)
-    stock.reserve({"chair": 1}, id="a", **ANN)
+def test_change_enforces_the_customer_limit_of_the_reservation(stock):
+    stock.take({"chair": 1}, **ANN_WITH_LIMIT)
+    stock.reserve({"chair": 1}, id="a", **ANN_WITH_LIMIT)
 
     assert stock.change("a", {"chair": 2}) == {"chair": 7}
-    assert refusal(OverLimit, stock.change, "a", {"chair": 3, "lamp": 5}).short == {"chair": 1, "lamp": 2}
-    assert refusal(OverLimit, stock.take, {"chair": 1}, **ANN).short == {"chair": 1}
+    assert assert_raises(OverLimit, stock.change, "a", {"chair": 3, "lamp": 5}).short == {
+        "chair": 1,
+        "lamp": 2,
+    }
+    assert assert_raises(OverLimit, stock.take, {"chair": 1}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
     stock.change("a", {"lamp": 3})
-    assert stock.take({"chair": 2}, **ANN) == {"chair": 7}
+    assert stock.take({"chair": 2}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-def test_late_repeats_do_not_undo_a_change(stock, new_stock, valkey):
+def test_late_retries_do_not_undo_a_change(stock, new_stock, valkey):
     stock.reserve({"chair": 1, "lamp": 2}, id="a")
     stock.change("a", {"chair": 2})
     stock.change("a", {"chair": 4})
@@ -126,12 +132,12 @@ def test_late_repeats_do_not_undo_a_change(stock, new_stock, valkey):
 
     for state in "reserved", "sold":
         assert stock.order("a").state == state
-        before = data(valkey)
+        before = dump_keys(valkey)
 
         assert new_stock().change("a", {"chair": 4}) == {"chair": 6}
         assert new_stock().reserve({"chair": 1, "lamp": 2}, id="a") == {"chair": 9, "lamp": 8}
 
-        assert data(valkey) == before
+        assert dump_keys(valkey) == before
         stock.confirm("a")
 
 
@@ -145,10 +151,10 @@ def test_only_an_open_reservation_is_changed(stock):
     expire(stock, "expired")
 
     for id in "delivery", "taken", "confirmed":
-        assert repr(id) in str(refusal(OrderMismatch, stock.change, id, {"lamp": 2}))
+        assert repr(id) in str(assert_raises(OrderMismatch, stock.change, id, {"lamp": 2}))
     for id in "cancelled", "expired", "unknown":
-        assert refusal(OrderEnded, stock.change, id, {"lamp": 2}).state == id
-    assert shelf(stock, "chair", "lamp") == [(9, 0), (10, 0)]
+        assert assert_raises(OrderEnded, stock.change, id, {"lamp": 2}).state == id
+    assert counts_of(stock, "chair", "lamp") == [(9, 0), (10, 0)]
 
 
 # ---- refund ----
@@ -163,17 +169,17 @@ def test_a_refund_is_made_once_for_each_id(stock, new_stock):
     assert new_stock().take({"chair": 5, "lamp": 1}, id="a") == {"chair": 5, "lamp": 9}
 
     assert stock.order("a").cart == {"chair": 3}
-    assert shelf(stock, "chair", "lamp") == [(7, 0), (10, 0)]
+    assert counts_of(stock, "chair", "lamp") == [(7, 0), (10, 0)]
 
 
-def test_cancel_returns_what_refunds_have_left(stock):
+def test_cancel_returns_only_the_unrefunded_items(stock):
     stock.reserve({"chair": 5, "lamp": 2}, id="a")
     stock.confirm("a")
     assert stock.refund("a", {"chair": 2}) == {"chair": 7}
     assert stock.refund("a", {"chair": 2}) == {"chair": 9}
 
     assert stock.cancel("a") is True
-    assert shelf(stock, "chair", "lamp") == [(10, 0), (10, 0)]
+    assert counts_of(stock, "chair", "lamp") == [(10, 0), (10, 0)]
 
 
 def test_a_full_refund_ends_the_order(stock):
@@ -183,7 +189,7 @@ def test_a_full_refund_ends_the_order(stock):
         assert stock.refund("a", {"chair": 2}, id="return") == {"chair": 10}
 
     assert stock.order("a").state == "cancelled"
-    assert refusal(OrderEnded, stock.refund, "a", {"chair": 1}).state == "cancelled"
+    assert assert_raises(OrderEnded, stock.refund, "a", {"chair": 1}).state == "cancelled"
     assert stock.cancel("a") is False
     assert stock.available("chair") == 10
 
@@ -191,12 +197,12 @@ def test_a_full_refund_ends_the_order(stock):
 def test_a_refund_never_returns_more_than_was_sold(stock, valkey):
     stock.take({"chair": 3, "lamp": 1}, id="a")
     stock.refund("a", {"chair": 1})
-    before = data(valkey)
+    before = dump_keys(valkey)
 
-    error = refusal(OrderMismatch, stock.refund, "a", {"chair": 3, "lamp": 1, "sofa": 2}, id="return")
+    error = assert_raises(OrderMismatch, stock.refund, "a", {"chair": 3, "lamp": 1, "sofa": 2}, id="return")
 
     assert "by 1 of 'chair', 2 of 'sofa'" in str(error)
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
     assert stock.refund("a", {"chair": 2}, id="return") == {"chair": 10}
 
 
@@ -208,59 +214,59 @@ def test_only_a_sale_is_refunded(stock):
     expire(stock, "expired")
 
     for id in "delivery", "reserved":
-        assert repr(id) in str(refusal(OrderMismatch, stock.refund, id, {"chair": 1}))
+        assert repr(id) in str(assert_raises(OrderMismatch, stock.refund, id, {"chair": 1}))
     for id in "cancelled", "expired", "unknown":
-        assert refusal(OrderEnded, stock.refund, id, {"chair": 1}).state == id
-    assert shelf(stock, "chair") == [(10, 1)]
+        assert assert_raises(OrderEnded, stock.refund, id, {"chair": 1}).state == id
+    assert counts_of(stock, "chair") == [(10, 1)]
 
 
-def test_a_refund_gives_back_its_part_of_the_limit(stock):
-    stock.take({"chair": 3}, id="a", **ANN)
+def test_refund_frees_up_the_customer_limit(stock):
+    stock.take({"chair": 3}, id="a", **ANN_WITH_LIMIT)
     stock.refund("a", {"chair": 2})
 
-    assert refusal(OverLimit, stock.take, {"chair": 3}, **ANN).short == {"chair": 1}
-    assert stock.take({"chair": 2}, **ANN) == {"chair": 7}
+    assert assert_raises(OverLimit, stock.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 1}
+    assert stock.take({"chair": 2}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-def test_the_id_of_a_refund_or_a_recount_serves_no_other_call(stock, valkey):
+def test_id_of_a_refund_or_set_cannot_be_reused_for_another_call(stock, valkey):
     one = {"chair": 1}
     stock.take({"chair": 3}, id="a")
     stock.take({"chair": 3}, id="b")
     stock.add(one, id="delivery")
     stock.refund("a", one, id="return")
     stock.set(one, id="recount")
-    before = data(valkey)
+    before = dump_keys(valkey)
 
-    refusal(OrderMismatch, stock.refund, "a", {"chair": 2}, id="return")
-    refusal(OrderMismatch, stock.refund, "b", one, id="return")
-    refusal(OrderMismatch, stock.set, {"chair": 2}, id="recount")
+    assert_raises(OrderMismatch, stock.refund, "a", {"chair": 2}, id="return")
+    assert_raises(OrderMismatch, stock.refund, "b", one, id="return")
+    assert_raises(OrderMismatch, stock.set, {"chair": 2}, id="recount")
     for id in "a", "b", "delivery", "recount":
-        refusal(OrderMismatch, stock.refund, "a", one, id=id)
+        assert_raises(OrderMismatch, stock.refund, "a", one, id=id)
     for id in "a", "delivery", "return":
-        refusal(OrderMismatch, stock.set, one, id=id)
+        assert_raises(OrderMismatch, stock.set, one, id=id)
     for id in "return", "recount":
-        refusal(OrderMismatch, stock.add, one, id=id)
-        refusal(OrderMismatch, stock.take, one, id=id)
-        refusal(OrderMismatch, stock.cancel, id)
-        refusal(OrderMismatch, stock.release, id)
+        assert_raises(OrderMismatch, stock.add, one, id=id)
+        assert_raises(OrderMismatch, stock.take, one, id=id)
+        assert_raises(OrderMismatch, stock.cancel, id)
+        assert_raises(OrderMismatch, stock.release, id)
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
 # ---- set ----
 
 
-def test_set_says_what_is_on_the_shelf(stock):
+def test_set_count_includes_reserved_items(stock):
     stock.reserve({"chair": 5}, id="a")
 
     assert stock.set({"chair": 40, "lamp": 0, "sofa": 3}) == {"chair": 35, "lamp": 0, "sofa": 3}
 
-    assert shelf(stock, "chair", "lamp", "sofa") == [(35, 5), (0, 0), (3, 0)]
+    assert counts_of(stock, "chair", "lamp", "sofa") == [(35, 5), (0, 0), (3, 0)]
     assert stock.release("a")
     assert stock.available("chair") == 40
 
 
-def test_expired_goods_do_not_come_back_on_top_of_a_recount(stock):
+def test_expired_reservations_are_not_added_on_top_of_a_set_count(stock):
     stock.set({"chair": 100})
     for id in range(30):
         stock.reserve({"chair": 1 + id % 3}, id=id)
@@ -270,28 +276,28 @@ def test_expired_goods_do_not_come_back_on_top_of_a_recount(stock):
 
     assert stock.release(0) is False
     assert [stock.take({"chair": 4})["chair"] for _ in range(5)] == [16, 12, 8, 4, 0]
-    assert refusal(OutOfStock, stock.take, {"chair": 1}).short == {"chair": 1}
+    assert assert_raises(OutOfStock, stock.take, {"chair": 1}).short == {"chair": 1}
 
 
-def test_nothing_is_for_sale_while_more_is_reserved_than_is_there(stock):
+def test_nothing_is_available_while_reservations_exceed_the_count(stock):
     for id in "abc":
         stock.reserve({"chair": 3}, id=id)
 
     assert stock.set({"chair": 4}) == {"chair": 0}
-    assert shelf(stock, "chair") == [(0, 9)]
-    refusal(OutOfStock, stock.change, "a", {"chair": 4})
+    assert counts_of(stock, "chair") == [(0, 9)]
+    assert_raises(OutOfStock, stock.change, "a", {"chair": 4})
     assert stock.change("a", {"chair": 2}) == {"chair": 0}
 
     stock.release("a")
     assert stock.available("chair") == 0
-    refusal(OutOfStock, stock.take, {"chair": 1})
+    assert_raises(OutOfStock, stock.take, {"chair": 1})
 
     expire(stock, "b")
-    assert shelf(stock, "chair") == [(1, 3)]
+    assert counts_of(stock, "chair") == [(1, 3)]
     assert stock.take({"chair": 1}) == {"chair": 0}
 
 
-def test_a_sale_of_goods_that_are_not_there_shows_as_a_negative_count(stock):
+def test_confirming_more_than_the_count_makes_the_count_negative(stock):
     stock.reserve({"chair": 3}, id="a")
     stock.set({"chair": 1})
     stock.confirm("a")
@@ -311,58 +317,60 @@ def test_a_repeated_recount_does_not_undo_later_sales(stock, new_stock):
 # ---- reset_limits ----
 
 
-def test_each_sale_has_its_own_limit(stock):
+def test_reset_limits_lets_a_customer_buy_again(stock):
     for left in 7, 4, 1:
-        assert stock.take({"chair": 3}, **ANN) == {"chair": left}
-        refusal(OverLimit, stock.take, {"chair": 1}, **ANN)
+        assert stock.take({"chair": 3}, **ANN_WITH_LIMIT) == {"chair": left}
+        assert_raises(OverLimit, stock.take, {"chair": 1}, **ANN_WITH_LIMIT)
         assert stock.reset_limits() is None
 
 
 @pytest.mark.parametrize("earlier_resets", [0, 1])
-def test_a_return_from_an_earlier_sale_does_not_raise_the_limit(stock, earlier_resets):
+def test_refund_of_an_order_from_before_reset_limits_frees_no_limit(stock, earlier_resets):
     for _ in range(earlier_resets):
         stock.reset_limits()
-    stock.take({"chair": 3}, id="earlier", **ANN)
+    stock.take({"chair": 3}, id="earlier", **ANN_WITH_LIMIT)
     stock.reset_limits()
-    stock.take({"chair": 3}, id="current", **ANN)
+    stock.take({"chair": 3}, id="current", **ANN_WITH_LIMIT)
 
     stock.refund("earlier", {"chair": 1})
     stock.cancel("earlier")
-    assert refusal(OverLimit, stock.take, {"chair": 3}, **ANN).short == {"chair": 3}
+    assert assert_raises(OverLimit, stock.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 3}
 
     stock.refund("current", {"chair": 1})
-    assert refusal(OverLimit, stock.take, {"chair": 3}, **ANN).short == {"chair": 2}
+    assert assert_raises(OverLimit, stock.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 2}
     stock.cancel("current")
-    assert stock.take({"chair": 3}, **ANN) == {"chair": 7}
+    assert stock.take({"chair": 3}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-def test_an_open_reservation_counts_towards_the_new_sale(stock):
-    stock.reserve({"chair": 2}, id="a", **ANN)
+def test_open_reservation_still_counts_after_reset_limits(stock):
+    stock.reserve({"chair": 2}, id="a", **ANN_WITH_LIMIT)
     stock.reset_limits()
-    assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN).short == {"chair": 1}
+    assert assert_raises(OverLimit, stock.take, {"chair": 2}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
     stock.confirm("a")
-    assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN).short == {"chair": 1}
+    assert assert_raises(OverLimit, stock.take, {"chair": 2}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
     stock.cancel("a")
-    assert stock.take({"chair": 3}, **ANN) == {"chair": 7}
+    assert stock.take({"chair": 3}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-# ---- all of them ----
+# ---- all of these calls ----
 
 
 @pytest.mark.parametrize("was_cancelled_late", [False, True])
-def test_a_forgotten_sale_is_not_taken_for_a_cancelled_one(stock, new_stock, valkey, was_cancelled_late):
+def test_sale_whose_record_expired_is_reported_as_unknown_not_cancelled(
+    stock, new_stock, valkey, was_cancelled_late
+):
     new_stock(keep="5ms").take({"chair": 2}, id="old")
     eventually(lambda: not raw(valkey, "KEYS", "*:order:old"), what="the order is forgotten")
     if was_cancelled_late:
         assert stock.cancel("old") is False
 
     errors = [
-        refusal(OrderEnded, stock.confirm, "old"),
-        refusal(OrderEnded, stock.extend, "old", "1h"),
-        refusal(OrderEnded, stock.change, "old", {"chair": 1}),
-        refusal(OrderEnded, stock.refund, "old", {"chair": 1}),
+        assert_raises(OrderEnded, stock.confirm, "old"),
+        assert_raises(OrderEnded, stock.extend, "old", "1h"),
+        assert_raises(OrderEnded, stock.change, "old", {"chair": 1}),
+        assert_raises(OrderEnded, stock.refund, "old", {"chair": 1}),
     ]
 
     for error in errors:
@@ -373,7 +381,7 @@ def test_a_forgotten_sale_is_not_taken_for_a_cancelled_one(stock, new_stock, val
     assert stock.available("chair") == 8
 
 
-def test_the_log_has_each_change_once_and_gives_every_count(new_stock, valkey):
+def test_log_has_each_change_once_and_can_be_replayed_to_the_counts(new_stock, valkey):
     stock = new_stock(log="changes")
     stock.add({"chair": 10, "lamp": 10})
     stock.take({"chair": 3}, id="a", customer="ann")
@@ -387,8 +395,10 @@ def test_the_log_has_each_change_once_and_gives_every_count(new_stock, valkey):
         stock.release("a")
     stock.reset_limits()
 
-    entries = logged(valkey)
-    assert [(one["event"], one["id"], json.loads(one["cart"]), one["customer"]) for one in entries[4:]] == [
+    entries = log_entries(valkey)
+    assert [
+        (entry["event"], entry["id"], json.loads(entry["cart"]), entry["customer"]) for entry in entries[4:]
+    ] == [
         ("refund", "a", {"chair": 1}, "ann"),
         ("change", "b", {"chair": 5}, "bob"),
         ("set", "recount", {"chair": 20}, ""),
@@ -403,10 +413,10 @@ def test_the_log_has_each_change_once_and_gives_every_count(new_stock, valkey):
         apply = replayed.subtract if entry["event"] in ("take", "reserve") else replayed.update
         apply(json.loads(entry.get("change", entry["cart"])))
     assert replayed == {"chair": 15, "lamp": 10}
-    assert shelf(stock, "chair", "lamp") == [(15, 5), (10, 0)]
+    assert counts_of(stock, "chair", "lamp") == [(15, 5), (10, 0)]
 
 
-def test_a_change_waits_for_the_lock_of_each_article_that_it_touches(stock, new_stock, valkey):
+def test_each_write_waits_for_the_locks_of_all_affected_items(stock, new_stock, valkey):
     stock.take({"lamp": 2}, id="sold")
     stock.reserve({"chair": 1, "lamp": 1}, id="changed")
     stock.reserve({"lamp": 1}, id="released")
@@ -419,30 +429,34 @@ def test_a_change_waits_for_the_lock_of_each_article_that_it_touches(stock, new_
     ]
 
     raw(valkey, "SET", "lock:lamp", "token")
-    before = data(valkey)
+    before = dump_keys(valkey)
     for call in calls:
-        refusal(LockTimeout, call)
-    assert {key: data(valkey)[key] for key in before} == before
-    assert shelf(guarded, "lamp") == [(6, 2)]
+        assert_raises(LockTimeout, call)
+    assert {key: dump_keys(valkey)[key] for key in before} == before
+    assert counts_of(guarded, "lamp") == [(6, 2)]
 
     raw(valkey, "DEL", "lock:lamp")
     assert [call() for call in calls] == [{"lamp": 7}, {"chair": 8}, True, {"lamp": 3}]
 
 
-MOST = 10**15 - 1
-LONGEST = 4096
+MAX_QUANTITY = 10**15 - 1
+MAX_NAME_BYTES = 4096
 
 EXTREMES = {
     "most articles": ([f"article-{number}" for number in range(1000)], "order", 3),
-    "largest quantities": (["chair", "lamp"], "order", MOST),
-    "longest names": ([f"{number:x>{LONGEST}}" for number in range(8)], "é" * (LONGEST // 2), 3),
+    "largest quantities": (["chair", "lamp"], "order", MAX_QUANTITY),
+    "longest names": (
+        [f"{number:x>{MAX_NAME_BYTES}}" for number in range(8)],
+        "é" * (MAX_NAME_BYTES // 2),
+        3,
+    ),
     "odd names": (['a "b":1,', "\\", '\\"', "\r\n\0\1\2", "é/💺", "sale", "1:~"], ' "1:\n first=é\\', 3),
 }
 
 
 @pytest.mark.parametrize(("articles", "name", "quantity"), EXTREMES.values(), ids=EXTREMES)
 @pytest.mark.slow
-def test_the_life_of_an_extreme_order(new_stock, valkey, articles, name, quantity):
+def test_order_lifecycle_works_with_extreme_sizes_and_names(new_stock, valkey, articles, name, quantity):
     stock = new_stock(log="changes", lock="lock:{article}")
     first, second = articles[::2], articles[1::2]
     full = dict.fromkeys(articles, quantity)
@@ -465,11 +479,11 @@ def test_the_life_of_an_extreme_order(new_stock, valkey, articles, name, quantit
     stock.reserve(full, id="again", customer=name, limit=quantity)
     assert stock.release("again")
     assert stock.counts(articles) == dict.fromkeys(articles, (quantity, 0))
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
 
 
 @pytest.mark.slow
-def test_one_full_cart_is_changed_into_another(new_stock):
+def test_change_swaps_two_disjoint_carts_of_the_maximum_size(new_stock):
     stock = new_stock()
     old, new = (dict.fromkeys(range(start, start + 1000), 1) for start in (0, 1000))
     stock.set(old)

@@ -9,14 +9,14 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable, OrderEnded, OrderMismatch, OutcomeUnknown, OutOfStock, SetupError
 from redbolt._lock import script_calls
-from tests.stock.every_call import (
-    CHANGES,
-    MANY,
-    contents,
+from tests.stock.write_calls import (
+    LARGE_CART,
+    WRITE_CALLS,
     contents_after,
     fast_path_calls,  # noqa: F401
-    fill,
     new_prefix,
+    populate,
+    read_contents,
 )
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -40,38 +40,38 @@ class ScriptProxy(FaultProxy):
     """A proxy with faults that concern whole scripts.
 
     Attributes:
-        keeps_next: keep the next script back as ``kept``, and reset its connection.
-        stale_reply: what replaces the next reply that is a receipt.
-        last_words: the proxy goes down behind a reply that has these bytes.
+        withholds_next: store the next script in ``withheld`` instead of sending it, and reset its connection.
+        stale_reply: replaces the next reply that is a receipt.
+        shutdown_marker: the proxy shuts down after forwarding a reply that contains these bytes.
     """
 
-    keeps_next = False
-    kept = b""
+    withholds_next = False
+    withheld = b""
     stale_reply = b""
-    last_words = b""
+    shutdown_marker = b""
 
     def deliver(self, node):
-        """Send the kept script to the server at last, and return the reply."""
+        """Send the withheld script to the server, and return the reply."""
         with socket.create_connection((node.host, node.port), 10) as connection:
-            connection.sendall(self.kept)
+            connection.sendall(self.withheld)
             return connection.recv(1000)
 
     def _add(self, link, flow, item, pause=0.0):
         data = item if isinstance(item, bytes) else b""
-        if flow is link.up and self.keeps_next and b"EVAL" in data:
-            self.keeps_next = False
-            self.kept = data
+        if flow is link.up and self.withholds_next and b"EVAL" in data:
+            self.withholds_next = False
+            self.withheld = data
             item = StreamEvent.RESET
         elif flow is link.down and self.stale_reply and b"\r\n1000000" in data:
             item = b"$%d\r\n%b\r\n" % (len(self.stale_reply), self.stale_reply)
             self.stale_reply = b""
         super()._add(link, flow, item, pause)
 
-        if flow is link.down and self.last_words and self.last_words in data:
+        if flow is link.down and self.shutdown_marker and self.shutdown_marker in data:
             self._stop_listening()
-            self._end_behind(link)
+            self._shut_down_after_reply(link)
 
-    def _end_behind(self, link):
+    def _shut_down_after_reply(self, link):
         for other in list(self._links):
             if other is not link:
                 self._reset(other)
@@ -81,23 +81,23 @@ class ScriptProxy(FaultProxy):
 
 @pytest.fixture
 def proxy(valkey):
-    with ScriptProxy(valkey) as made:
-        yield made
+    with ScriptProxy(valkey) as proxy:
+        yield proxy
 
 
 @pytest.fixture
-def no_patience(monkeypatch):
-    """A call that has changed nothing gives up at once, and not after the node timeout."""
+def no_retries(monkeypatch):
+    """Make a call that has changed nothing fail immediately, instead of retrying until the node timeout."""
     monkeypatch.setattr(script_calls, "max_timeout_ns", lambda timeout_ns: 0)
 
 
 @contextmanager
-def configured(node, name, value, usual_value=0):
+def override_config(node, name, value, default=0):
     raw(node, "CONFIG", "SET", name, value)
     try:
         yield
     finally:
-        raw(node, "CONFIG", "SET", name, usual_value)
+        raw(node, "CONFIG", "SET", name, default)
 
 
 # ---- lost replies ----
@@ -106,52 +106,53 @@ def configured(node, name, value, usual_value=0):
 @pytest.mark.gate
 @pytest.mark.slow
 @each_api
-def test_a_lost_reply_changes_nothing_twice(new_stock, actors, proxy, valkey):
-    faults = FAULTS if actors.api == "threads" else {"reset": FAULTS["reset"]}  # the same steps judge a fault
-    for name, (call, answer) in CHANGES.items():
+def test_write_is_applied_once_if_its_reply_is_lost(new_stock, actors, proxy, valkey):
+    # Threads and tasks share the code that classifies faults.
+    faults = FAULTS if actors.api == "threads" else {"reset": FAULTS["reset"]}
+    for name, (call, expected_result) in WRITE_CALLS.items():
         expected = contents_after(valkey, call)
         for fault, lose_reply in faults.items():
             prefix = new_prefix()
             stock = new_stock(proxy.url, prefix=prefix)
-            fill(stock)
+            populate(stock)
             lost = proxy.replies_lost
 
             lose_reply(proxy)
-            assert call(stock) == answer, (name, fault)
+            assert call(stock) == expected_result, (name, fault)
             assert proxy.replies_lost == lost + 1
-            assert contents(valkey, prefix) == expected, (name, fault)
+            assert read_contents(valkey, prefix) == expected, (name, fault)
 
 
 def test_a_lost_reply_adds_one_event_to_the_log(new_stock, proxy, valkey):
-    for name, (call, answer) in CHANGES.items():
+    for name, (call, expected_result) in WRITE_CALLS.items():
         prefix = new_prefix()
         stock = new_stock(proxy.url, prefix=prefix, log=prefix + "log")
-        fill(stock)
+        populate(stock)
         events = raw(valkey, "XLEN", prefix + "log")
 
         FAULTS["reset"](proxy)
-        assert call(stock) == answer, name
+        assert call(stock) == expected_result, name
         assert raw(valkey, "XLEN", prefix + "log") == events + 1, name
 
 
 @each_api
 @pytest.mark.parametrize("name", ["release", "cancel", "change"])
-def test_a_call_of_two_requests_may_lose_the_second_reply(new_stock, proxy, valkey, name):
-    call, answer = CHANGES[name]
+def test_two_request_call_succeeds_if_the_second_reply_is_lost(new_stock, proxy, valkey, name):
+    call, expected_result = WRITE_CALLS[name]
     expected = contents_after(valkey, call)
     stock = new_stock(proxy.url)
-    fill(stock)
+    populate(stock)
 
     proxy.drop_reply(then="reset", after=1)
-    assert call(stock) == answer
+    assert call(stock) == expected_result
     assert proxy.replies_lost == 1
-    assert contents(valkey, "stock:") == expected
+    assert read_contents(valkey, "stock:") == expected
 
 
 @each_api
-def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clock):
+def test_lost_reply_and_unreachable_server_raise_outcome_unknown(new_stock, proxy, valkey, clock):
     stock = new_stock(proxy.url)
-    fill(stock)
+    populate(stock)
 
     proxy.hold("down")
     taking = InBackground(lambda: stock.take({"chair": 1}, id="a"))
@@ -165,7 +166,7 @@ def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clo
     assert new_stock().take({"chair": 1}, id="a") == {"chair": 42}
 
 
-# ---- late copies, and answers of other calls ----
+# ---- delayed duplicates, and receipts of other calls ----
 
 
 @each_api
@@ -180,32 +181,33 @@ def test_an_unknown_outcome_is_an_error_of_its_own(new_stock, proxy, valkey, clo
     ],
     ids=["take", "with an id", "for a customer", "reserve", "change"],
 )
-def test_a_late_copy_does_nothing(new_stock, proxy, valkey, sell):
+def test_delayed_duplicate_of_a_refused_call_changes_nothing(new_stock, proxy, valkey, sell):
     stock = new_stock(proxy.url)
-    fill(stock)
-    stock.reserve({"seat 00": 1000}, id="all seats")  # a usual reservation needs one of its size before it
+    populate(stock)
+    # The fast path needs an earlier reservation of this size.
+    stock.reserve({"seat 00": 1000}, id="all seats")
     stock.change("open", {"chair": 2})
 
-    proxy.keeps_next = True
+    proxy.withholds_next = True
     with pytest.raises(OutOfStock):
         sell(stock)
     raw(valkey, "MSET", "stock:lamp", 5000, "stock:seat 00", 5000)
-    before = contents(valkey, "stock:")
+    before = read_contents(valkey, "stock:")
 
     assert b"DONE" not in proxy.deliver(valkey)
-    assert contents(valkey, "stock:") == before
+    assert read_contents(valkey, "stock:") == before
 
     stock.add({"table": 1})
     assert b"LATE" in proxy.deliver(valkey)
-    assert contents(valkey, "stock:") == before
+    assert read_contents(valkey, "stock:") == before
 
 
 @each_api
-def test_a_late_confirmation_does_nothing(new_stock, proxy, valkey):
+def test_delayed_duplicate_of_a_refused_confirm_changes_nothing(new_stock, proxy, valkey):
     stock = new_stock(proxy.url)
-    fill(stock)
+    populate(stock)
 
-    proxy.keeps_next = True
+    proxy.withholds_next = True
     with pytest.raises(OrderEnded):
         stock.confirm("new")
     stock.reserve({"chair": 2}, id="new")
@@ -215,36 +217,36 @@ def test_a_late_confirmation_does_nothing(new_stock, proxy, valkey):
 
 
 @pytest.mark.slow
-def test_a_late_copy_of_a_change_that_was_made_does_nothing(new_stock, proxy, valkey):
-    for name, (call, answer) in CHANGES.items():
+def test_delayed_duplicate_of_a_successful_write_changes_nothing(new_stock, proxy, valkey):
+    for name, (call, expected_result) in WRITE_CALLS.items():
         prefix = new_prefix()
         stock = new_stock(proxy.url, prefix=prefix)
-        fill(stock)
+        populate(stock)
 
-        proxy.kept = b""
-        proxy.keeps_next = True
-        assert call(stock) == answer, name
+        proxy.withheld = b""
+        proxy.withholds_next = True
+        assert call(stock) == expected_result, name
         stock.take({"chair": 1}, customer="bob")
-        before = contents(valkey, prefix)
+        before = read_contents(valkey, prefix)
 
         assert b"LATE" in proxy.deliver(valkey), name
-        assert contents(valkey, prefix) == before, name
+        assert read_contents(valkey, prefix) == before, name
 
 
 @each_api
-def test_the_receipt_of_another_call_is_not_taken_for_the_answer(new_stock, proxy):
+def test_stale_receipt_of_another_call_is_not_used_as_the_result(new_stock, proxy):
     """Behind a proxy with several connections to a server, the receipt may be read before it is written."""
-    stale = b"%d DONE%b" % (10**14 - 1, b" 7" * len(MANY))
+    stale = b"%d DONE%b" % (10**14 - 1, b" 7" * len(LARGE_CART))
     for name in "add many", "take many", "change", "release", "cancel":
-        call, answer = CHANGES[name]
+        call, expected_result = WRITE_CALLS[name]
         stock = new_stock(proxy.url, prefix=new_prefix())
-        fill(stock)
+        populate(stock)
 
         proxy.stale_reply = stale
-        assert call(stock) == answer, name
+        assert call(stock) == expected_result, name
         assert not proxy.stale_reply
 
-    too_many = dict.fromkeys(MANY, 2000)
+    too_many = dict.fromkeys(LARGE_CART, 2000)
     for error, refused in (
         (OutOfStock, lambda: stock.take(too_many)),
         (OutOfStock, lambda: stock.reserve(too_many, id="new")),
@@ -261,7 +263,7 @@ def test_the_receipt_of_another_call_is_not_taken_for_the_answer(new_stock, prox
 
 @pytest.mark.timing
 @each_api
-def test_a_server_that_is_down_has_changed_nothing(new_stock, valkey):
+def test_call_raises_nodes_unavailable_if_the_server_is_down(new_stock, valkey):
     valkey.kill()
     with timing_check(OutcomeUnknown), pytest.raises(NodesUnavailable, match="stock:"):
         new_stock(node_timeout=0.2).take({"chair": 1})
@@ -279,40 +281,44 @@ def demoted(node):
 
 
 REFUSALS = {
-    "OOM": (SetupError, lambda node: configured(node, "maxmemory", 1)),
-    "NOREPLICAS": (NodesUnavailable, lambda node: configured(node, "min-replicas-to-write", 1)),
+    "OOM": (SetupError, lambda node: override_config(node, "maxmemory", 1)),
+    "NOREPLICAS": (NodesUnavailable, lambda node: override_config(node, "min-replicas-to-write", 1)),
     "READONLY": (NodesUnavailable, demoted),
 }
-GO_ON_WHEN_FULL = "confirm", "extend", "release", "cancel"  # see test_running_a_stock.py
+ALLOWED_WHEN_OOM = "confirm", "extend", "release", "cancel"  # see test_running_a_stock.py
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_patience")
+@pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("code", REFUSALS)
-def test_a_server_that_refuses_writes_has_changed_nothing(engine_kind, node, code):
+def test_write_refused_by_the_server_raises_and_changes_nothing(engine_kind, node, code):
     error, refusing = REFUSALS[code]
     stock = redbolt.Stock(node.url, engine=engine_kind, node_timeout=5)
-    patient = redbolt.Stock(node.url, engine=engine_kind, node_timeout=5, replicas=1, replica_timeout=0.001)
-    fill(stock)
-    stock.extend("open", "15m")  # a usual confirmation needs its script to be loaded
-    before = contents(node, "stock:")
+    replicated = redbolt.Stock(
+        node.url, engine=engine_kind, node_timeout=5, replicas=1, replica_timeout=0.001
+    )
+    populate(stock)
+    stock.extend("open", "15m")  # the fast path of `confirm` needs its script to be loaded
+    before = read_contents(node, "stock:")
 
     with refusing(node):
-        for name, (call, _) in CHANGES.items():
-            if code == "OOM" and name.startswith(GO_ON_WHEN_FULL):
+        for name, (call, _) in WRITE_CALLS.items():
+            if code == "OOM" and name.startswith(ALLOWED_WHEN_OOM):
                 continue
-            for one in stock, patient:
+            for target in stock, replicated:
                 with pytest.raises(error, match=code) as caught:
-                    call(one)
+                    call(target)
                 assert not isinstance(caught.value, OutcomeUnknown), name
-            assert contents(node, "stock:") == before, name
+            assert read_contents(node, "stock:") == before, name
 
 
 @each_api
-@pytest.mark.usefixtures("no_patience")
+@pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("cause", ["a write fails", "WAIT is not permitted"])
-def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, valkey, monkeypatch, cause):
-    """The server is gone before a second copy can ask for the receipt."""
+def test_single_error_reply_before_an_outage_raises_outcome_unknown(
+    new_stock, proxy, valkey, monkeypatch, cause
+):
+    """The server becomes unreachable before a retry can read the receipt."""
     monkeypatch.setattr(script_calls, "_RESOLVE_NS", 100_000_000)
     monkeypatch.setattr(script_calls, "_MIN_BACKOFF_NS", 100_000_000)
     raw(valkey, "ACL", "SETUSER", "hasty", "reset", "on", ">secret", "~*", "+@all", "-wait")
@@ -321,7 +327,7 @@ def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, v
     new_stock().add({"chair": 1})
     raw(valkey, "XADD", "log", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
 
-    proxy.last_words = b"exhausted" if cause == "a write fails" else b"'wait'"
+    proxy.shutdown_marker = b"exhausted" if cause == "a write fails" else b"'wait'"
     try:
         with pytest.raises(OutcomeUnknown):
             stock.add({"chair": 1})
@@ -330,7 +336,7 @@ def test_one_refusal_does_not_prove_that_nothing_was_changed(new_stock, proxy, v
     assert raw(valkey, "GET", "stock:chair") == b"2"
 
 
-def test_a_write_that_fails_is_not_reported_as_done(new_stock, valkey):
+def test_partially_applied_write_raises_outcome_unknown(new_stock, valkey):
     raw(valkey, "XADD", "log", f"{2**64 - 1}-{2**64 - 1}", "a", "b")
     with pytest.raises(OutcomeUnknown, match=r"made in part.*exhausted") as caught:
         new_stock(log="log").add({"chair": 1})
@@ -341,7 +347,7 @@ def test_a_write_that_fails_is_not_reported_as_done(new_stock, valkey):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_has_receipts_of_its_own(new_stock):
     stock = new_stock()
-    fill(stock)
+    populate(stock)
     if not (child := os.fork()):
         try:
             stock.take({"chair": 1})

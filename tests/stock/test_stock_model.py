@@ -1,4 +1,4 @@
-"""Random calls, on a clock that the test moves, give the answers of a plain model."""
+"""Model-based tests: random calls on a simulated clock give the same results as a simple model."""
 
 import json
 import random
@@ -14,21 +14,21 @@ from tests.support.clients import raw
 from tests.support.monitor import Monitor
 from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, reported_count
 
-HOLDS = "redbolt_stock:{stock:}:holds"
-STATES = "redbolt_stock:{stock:}:articles"
+HOLDS_KEY = "redbolt_stock:{stock:}:holds"
+STATES_KEY = "redbolt_stock:{stock:}:articles"
 STEPS_MS = [0, 0, 0, 0, 0, 1, 999, 1000, 2000]
 SIGNS = {"add": 1, "cancel": 1, "release": 1, "refund": 1, "expire": 1, "take": -1, "reserve": -1}
 
 
 @pytest.fixture
-def chance(request):
-    """Seeded by the name of the test, so each of its cases makes other calls, and the same in each run."""
+def rng(request):
+    """A generator seeded by the test's name, so that each case makes different but reproducible calls."""
     return random.Random(request.node.name)
 
 
 @pytest.fixture(params=["usual", "sweeping", "logged"])
 def options(request, monkeypatch):
-    """Those of a stock whose sales take the short way where they can, or all look for abandoned articles."""
+    """Stock options. Sales either take the fast path where possible, or always sweep abandoned items."""
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 10**12 if request.param == "usual" else 0)
     return {"log": "log"} if request.param == "logged" else {}
 
@@ -39,7 +39,7 @@ def outcome(target, name, arguments):
     except redbolt.LockError as error:
         return type(error), getattr(error, "short", None), getattr(error, "state", None)
 
-    if name == "reservations":  # those that end together may come in any order
+    if name == "reservations":  # reservations with the same expiry time may come in any order
         return [order.until for order in result], {order.id: order for order in result}
     return result
 
@@ -49,7 +49,7 @@ def log_of(node):
     return [{field.decode(): value.decode() for field, value in entry.items()} for _, entry in entries]
 
 
-def assert_log_gives_counts(node, articles):
+def assert_log_matches_counts(node, articles):
     replayed = Counter()
     for entry in log_of(node):
         replayed.update(json.loads(entry.get("change", "{}")))
@@ -60,28 +60,28 @@ def assert_log_gives_counts(node, articles):
     assert [replayed[article] for article in articles] == [int(count or 0) for count in stored]
 
 
-def assert_no_holds_stay(stock, node, articles):
+def assert_no_holds_remain(stock, node, articles):
     """All reservations must have ended. Each change deletes a few of their holds."""
     for _ in range(10):
         stock.add(dict.fromkeys(articles, 1))
-    assert not raw(node, "EXISTS", HOLDS)
-    assert set(raw(node, "HKEYS", STATES)) <= {b""}
+    assert not raw(node, "EXISTS", HOLDS_KEY)
+    assert set(raw(node, "HKEYS", STATES_KEY)) <= {b""}
 
 
-class Comparison:
+class ModelChecker:
     """Makes the same random calls on a stock and on the model."""
 
-    def __init__(self, stock, clock, chance):
+    def __init__(self, stock, clock, rng):
         self.model = Model(clock)
-        self.calls = RandomCalls(chance, self.model.order)
+        self.calls = RandomCalls(rng, self.model.order)
         self._stock = stock
         self._clock = clock
-        self._chance = chance
+        self._rng = rng
         self._latest_ms = clock.ms
 
     def run(self, count):
         for _ in range(count):
-            self.move_clock(self._chance.choice(STEPS_MS))
+            self.move_clock(self._rng.choice(STEPS_MS))
             self.call(*self.calls.next())
 
     def move_clock(self, ms):
@@ -90,7 +90,7 @@ class Comparison:
         self.model.expire()
 
     def set_clock_back(self, ms):
-        """The stock sees each article first: it cannot know of an expiry that no call has met."""
+        """Touch each item first, because the stock only knows about expiries that a call has observed."""
         self.call("add", {"cart": dict.fromkeys(self.calls.articles, 1)})
         self.move_clock(-ms)
 
@@ -116,45 +116,50 @@ class Comparison:
                 self.call("order", {"id": id})
 
     def _adopt_end(self, id, ttl):
-        """While the clock is behind, a reservation may count from any time that the stock has seen."""
+        """Copy the stock's expiry time: while the clock is behind, a TTL may start at any time
+        already seen.
+        """
         ends = (self._stock.order(id).until - EPOCH) // MILLISECOND
         assert self._clock.ms <= ends - 1000 * ttl <= self._latest_ms
         self.model.entries[id].expires_ms = ends
 
 
 @pytest.mark.parametrize("setback_ms", [0, pytest.param(20_000, marks=pytest.mark.slow)])
-def test_it_agrees_with_a_model(server_clock, node, chance, options, setback_ms):
+def test_random_calls_give_the_same_results_as_the_model(server_clock, node, rng, options, setback_ms):
     stock = redbolt.Stock(node.url, node_timeout=5, **options)
-    comparison = Comparison(stock, server_clock, chance)
-    articles = comparison.calls.articles
+    checker = ModelChecker(stock, server_clock, rng)
+    articles = checker.calls.articles
 
     for _ in range(6):
-        comparison.run(75)
+        checker.run(75)
         if setback_ms:
-            comparison.set_clock_back(chance.randint(1, setback_ms))
-    comparison.assert_same_state()
-    states = {entry.state for entry in comparison.model.entries.values()}
+            checker.set_clock_back(rng.randint(1, setback_ms))
+    checker.assert_same_state()
+    states = {entry.state for entry in checker.model.entries.values()}
     assert states >= {"sold", "expired", "cancelled"}
 
     if options:
-        assert_log_gives_counts(node, articles)
-        events = [(one["event"], one["id"], json.loads(one["cart"]), one["customer"]) for one in log_of(node)]
-        assert [event for event in events if event[0] != "expire"] == comparison.model.events
+        assert_log_matches_counts(node, articles)
+        events = [
+            (entry["event"], entry["id"], json.loads(entry["cart"]), entry["customer"])
+            for entry in log_of(node)
+        ]
+        assert [event for event in events if event[0] != "expire"] == checker.model.events
 
-    comparison.move_clock(600_000)
-    comparison.call("counts", {"articles": articles})
-    assert_no_holds_stay(stock, node, articles)
+    checker.move_clock(600_000)
+    checker.call("counts", {"articles": articles})
+    assert_no_holds_remain(stock, node, articles)
 
 
 @each_api
-def test_each_engine_agrees_for_threads_and_tasks(new_stock, server_clock, chance):
-    comparison = Comparison(new_stock(), server_clock, chance)
-    comparison.run(150)
-    comparison.assert_same_state()
+def test_each_engine_matches_the_model_for_threads_and_tasks(new_stock, server_clock, rng):
+    checker = ModelChecker(new_stock(), server_clock, rng)
+    checker.run(150)
+    checker.assert_same_state()
 
 
 def shelf_after(shelf, name, arguments, before, after):
-    """What is on the shelf after a call without a known id. ``before`` and ``after`` are its order."""
+    """Return the physical counts after a call with a new id. ``before`` and ``after`` are its order."""
     shelf = shelf.copy()
     if name == "set":
         return Counter({**shelf, **arguments["counts"]})
@@ -170,14 +175,14 @@ def shelf_after(shelf, name, arguments, before, after):
 
 
 @pytest.mark.slow
-def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance, options):
+def test_clock_jumps_neither_lose_nor_duplicate_items(server_clock, node, rng, options):
     """Which reservations have expired then depends on what the stock has seen. The sums must hold anyway."""
     stock = redbolt.Stock(node.url, node_timeout=5, **options)
-    calls = RandomCalls(chance, stock.order)
+    calls = RandomCalls(rng, stock.order)
     shelf = Counter()
 
     for _ in range(200):
-        server_clock.ms += chance.choice([*STEPS_MS, 4000, -1, -1000, -6000])
+        server_clock.ms += rng.choice([*STEPS_MS, 4000, -1, -1000, -6000])
         name, arguments = calls.next()
         if name in ("add", "set", "adjust"):
             arguments = arguments | {"id": None}
@@ -193,35 +198,35 @@ def test_a_clock_that_jumps_loses_and_doubles_nothing(server_clock, node, chance
 
     server_clock.ms += 600_000
     assert stock.counts(calls.articles) == {article: (shelf[article], 0) for article in calls.articles}
-    assert_no_holds_stay(stock, node, calls.articles)
+    assert_no_holds_remain(stock, node, calls.articles)
     if options:
-        assert_log_gives_counts(node, calls.articles)
+        assert_log_matches_counts(node, calls.articles)
 
 
-def test_sales_of_other_articles_sweep_the_abandoned_ones(server_clock, node, chance, monkeypatch):
+def test_sales_of_other_items_sweep_abandoned_items(server_clock, node, rng, monkeypatch):
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 0)
     stock = redbolt.Stock(node.url, node_timeout=5, log="log")
-    comparison = Comparison(stock, server_clock, chance)
-    articles = comparison.calls.articles
-    comparison.run(100)
+    checker = ModelChecker(stock, server_clock, rng)
+    articles = checker.calls.articles
+    checker.run(100)
 
-    comparison.call("add", {"cart": dict.fromkeys([*articles, "other"], 1000)})
+    checker.call("add", {"cart": dict.fromkeys([*articles, "other"], 1000)})
     for number in range(40):
         order = {"id": f"left {number}", "customer": "x", "limit": None, "ttl": 1}
-        comparison.call("reserve", order | {"cart": dict.fromkeys(articles, 3)})
-    comparison.move_clock(600_000)
+        checker.call("reserve", order | {"cart": dict.fromkeys(articles, 3)})
+    checker.move_clock(600_000)
     for _ in range(60):
-        comparison.call("take", {"cart": {"other": 1}, "id": None, "customer": None, "limit": None})
+        checker.call("take", {"cart": {"other": 1}, "id": None, "customer": None, "limit": None})
 
-    assert not raw(node, "EXISTS", HOLDS)
-    assert set(raw(node, "HKEYS", STATES)) <= {b""}
+    assert not raw(node, "EXISTS", HOLDS_KEY)
+    assert set(raw(node, "HKEYS", STATES_KEY)) <= {b""}
     for article in articles:
-        assert int(raw(node, "GET", f"stock:{article}")) == comparison.model.shelf[article]
-    assert_log_gives_counts(node, articles)
-    comparison.assert_same_state()
+        assert int(raw(node, "GET", f"stock:{article}")) == checker.model.shelf[article]
+    assert_log_matches_counts(node, articles)
+    checker.assert_same_state()
 
 
-def test_what_a_refund_has_left_is_no_repeat_of_a_change(new_stock):
+def test_change_to_the_cart_left_by_a_refund_is_not_treated_as_a_retry(new_stock):
     stock = new_stock()
     stock.add({"chair": 10, "lamp": 50})
     stock.reserve({"chair": 1, "lamp": 1}, id="a")
@@ -242,10 +247,10 @@ def test_a_change_reports_what_is_available_after_it(new_stock):
     assert stock.available("chair") == -2
 
 
-def test_a_confirm_wins_until_the_last_millisecond(server_clock, node, options):
+def test_confirm_succeeds_until_the_last_millisecond_of_the_ttl(server_clock, node, options):
     stock = redbolt.Stock(node.url, **options)
     stock.add({"chair": 3})
-    stock.reserve({"chair": 1}, id="later")  # the last reservation of an article never takes the short way
+    stock.reserve({"chair": 1}, id="later")  # an item's last reservation never takes the fast path
     for id in "ab":
         stock.reserve({"chair": 1}, id=id, ttl=1)
     server_clock.ms += 999
@@ -257,7 +262,7 @@ def test_a_confirm_wins_until_the_last_millisecond(server_clock, node, options):
         stock.confirm("b")
 
 
-def test_a_clock_that_is_set_back_revives_nothing(server_clock, node):
+def test_setting_the_clock_back_does_not_revive_expired_reservations(server_clock, node):
     stock = redbolt.Stock(node.url)
     stock.add({"chair": 20, "lamp": 20})
     for id in range(20):
@@ -274,13 +279,13 @@ def test_a_clock_that_is_set_back_revives_nothing(server_clock, node):
 
 
 @pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=pytest.mark.slow)])
-def test_many_reservations_cost_a_call_nothing(server_clock, node, count):
+def test_command_count_does_not_grow_with_the_number_of_reservations(server_clock, node, count):
     stock = redbolt.Stock(node.url)
     stock.add({"chair": count + 1})
     stock.reserve({"chair": 1}, id="first", ttl=1)
-    [member] = raw(node, "ZRANGE", HOLDS, 0, -1)
+    [member] = raw(node, "ZRANGE", HOLDS_KEY, 0, -1)
     copies = "for i = 2, ARGV[2] + 0 do redis.call('zadd', KEYS[1], 0, ARGV[1] .. i) end"
-    raw(node, "EVAL", copies, 1, HOLDS, member, count)
+    raw(node, "EVAL", copies, 1, HOLDS_KEY, member, count)
     raw(node, "SET", "stock:chair", 1)
     with Monitor(node) as monitor:
         assert stock.take({"chair": 1}) == {"chair": 0}
@@ -289,4 +294,4 @@ def test_many_reservations_cost_a_call_nothing(server_clock, node, count):
         assert stock.take({"chair": count}) == {"chair": 0}
         assert stock.available("chair") == 0
         assert len(monitor.seen()) < 50
-    assert raw(node, "ZCARD", HOLDS) == count - 8
+    assert raw(node, "ZCARD", HOLDS_KEY) == count - 8

@@ -1,4 +1,4 @@
-"""The rights that a `Stock` needs, and what it does without one of them."""
+"""The permissions that a `Stock` needs, and its behaviour if one is missing."""
 
 import re
 from pathlib import Path
@@ -7,49 +7,53 @@ import pytest
 
 import redbolt
 from redbolt import OutcomeUnknown, SetupError
-from tests.stock.every_call import (
-    CHANGES,
-    contents,
+from tests.stock.write_calls import (
+    WRITE_CALLS,
     contents_after,
     fast_path_calls,  # noqa: F401
-    fill,
     new_prefix,
+    populate,
+    read_contents,
 )
 from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
-RIGHTS_OF_0_1_0_4 = (
+PERMISSIONS_OF_0_1_0_4 = (
     *("+eval", "+evalsha", "+get", "+set", "+incrby", "+decrby", "+hget", "+hset", "+hdel"),
     *("+zadd", "+zrem", "+zrangebylex", "+zlexcount", "+time"),
 )
-RIGHTS_OF_A_LOG = "+type", "+xadd"
-COMMANDS_IN_SCRIPTS = [right[1:] for right in (*RIGHTS_OF_0_1_0_4[2:], *RIGHTS_OF_A_LOG, "+unlink")]
+LOG_PERMISSIONS = "+type", "+xadd"
+COMMANDS_IN_SCRIPTS = [
+    permission[1:] for permission in (*PERMISSIONS_OF_0_1_0_4[2:], *LOG_PERMISSIONS, "+unlink")
+]
 
 
-def rights_of(name):
+def documented_permissions(name):
     page = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
     [(commands, keys)] = re.findall(rf"^\| \[`{name}`\]\S+ \| (.*?) \| (.*?) \|$", page, re.M)
-    return [f"+{one.lower()}" for one in re.findall("`([A-Z]+)`", commands)], re.findall("`(~.*?)`", keys)
+    return [f"+{command.lower()}" for command in re.findall("`([A-Z]+)`", commands)], re.findall(
+        "`(~.*?)`", keys
+    )
 
 
 @pytest.fixture
-def clerk(node):
-    def url_with(*rights):
-        raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *rights)
+def restricted_url(node):
+    def url_with(*permissions):
+        raw(node, "ACL", "SETUSER", "clerk", "reset", "on", ">secret", *permissions)
         return node.url.replace("//", "//clerk:secret@")
 
     yield url_with
     raw(node, "ACL", "DELUSER", "clerk")
 
 
-def use_all(node, stock, names):
-    """Make these changes, each on a newly filled stock, and then each read."""
+def run_all_calls(node, stock, names):
+    """Run each named write call on a freshly populated stock, and then run each read call."""
     for name in names:
-        call, answer = CHANGES[name]
+        call, expected_result = WRITE_CALLS[name]
         raw(node, "FLUSHALL")
-        fill(stock)
-        assert call(stock) == answer, name
+        populate(stock)
+        assert call(stock) == expected_result, name
 
     stock.reserve({"seat 00": 5}, id="left", ttl=0.001)
     eventually(lambda: stock.available("seat 00") == 1000)
@@ -58,23 +62,25 @@ def use_all(node, stock, names):
     assert stock.order("other") in stock.reservations("chair")
 
 
-def test_the_documented_rights_are_enough_and_needed(engine_kind, node, clerk):
-    commands, keys = rights_of("Stock")
-    url = clerk(*commands, *keys, "~log")
+def test_documented_permissions_are_sufficient_and_all_used(engine_kind, node, restricted_url):
+    commands, keys = documented_permissions("Stock")
+    url = restricted_url(*commands, *keys, "~log")
     raw(node, "CONFIG", "RESETSTAT")
-    use_all(node, redbolt.Stock(url, "prefix", log="log", engine=engine_kind, node_timeout=5), CHANGES)
-    assert {f"cmdstat_{one[1:]}" for one in commands} <= set(raw(node, "INFO", "commandstats"))
+    run_all_calls(
+        node, redbolt.Stock(url, "prefix", log="log", engine=engine_kind, node_timeout=5), WRITE_CALLS
+    )
+    assert {f"cmdstat_{command[1:]}" for command in commands} <= set(raw(node, "INFO", "commandstats"))
 
-    commands, keys = rights_of("RateLimiter")
-    assert redbolt.RateLimiter(clerk(*commands, *keys), "name", "9/s", engine=engine_kind).acquire()
+    commands, keys = documented_permissions("RateLimiter")
+    assert redbolt.RateLimiter(restricted_url(*commands, *keys), "name", "9/s", engine=engine_kind).acquire()
 
 
 @pytest.mark.parametrize("log", [None, "log"])
-def test_only_reset_limits_needs_more_rights_than_0_1_0_4(engine_kind, node, clerk, log):
-    for_log = (*RIGHTS_OF_A_LOG, "~log") if log else ()
-    url = clerk(*RIGHTS_OF_0_1_0_4, "~stock:*", "~redbolt_stock:{stock:}:*", *for_log)
+def test_only_reset_limits_needs_more_permissions_than_0_1_0_4(engine_kind, node, restricted_url, log):
+    for_log = (*LOG_PERMISSIONS, "~log") if log else ()
+    url = restricted_url(*PERMISSIONS_OF_0_1_0_4, "~stock:*", "~redbolt_stock:{stock:}:*", *for_log)
     stock = redbolt.Stock(url, log=log, engine=engine_kind, node_timeout=5)
-    use_all(node, stock, [name for name in CHANGES if name != "reset_limits"])
+    run_all_calls(node, stock, [name for name in WRITE_CALLS if name != "reset_limits"])
 
     with pytest.raises(SetupError, match="Nothing was changed"):
         stock.reset_limits()
@@ -88,33 +94,33 @@ def outcome_of(call, stock):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", CHANGES)
-def test_a_change_reports_truly_what_it_did_without_a_right(node, clerk, name):
-    """The right is taken away between two calls, so no earlier check has missed it."""
-    call, answer = CHANGES[name]
+@pytest.mark.parametrize("name", WRITE_CALLS)
+def test_write_reports_its_true_outcome_if_a_permission_is_revoked(node, restricted_url, name):
+    """The permission is revoked between two calls, so no earlier check has noticed that it is missing."""
+    call, expected_result = WRITE_CALLS[name]
     expected = {has_log: contents_after(node, call, has_log) for has_log in (False, True)}
     before = {has_log: contents_after(node, lambda stock: None, has_log) for has_log in (False, True)}
 
     wrong = {}
     refused = []
     for command in COMMANDS_IN_SCRIPTS:
-        has_log = f"+{command}" in RIGHTS_OF_A_LOG
+        has_log = f"+{command}" in LOG_PERMISSIONS
         prefix = new_prefix()
         stock = redbolt.Stock(
-            clerk("~*", "+@all"), prefix, log=prefix + "log" if has_log else None, node_timeout=5
+            restricted_url("~*", "+@all"), prefix, log=prefix + "log" if has_log else None, node_timeout=5
         )
-        fill(stock)
+        populate(stock)
 
-        clerk("~*", "+@all", f"-{command}")
+        restricted_url("~*", "+@all", f"-{command}")
         outcome = outcome_of(call, stock)
         if isinstance(outcome, SetupError):
             refused.append(command)
-            is_right = contents(node, prefix) == before[has_log]
+            is_correct = read_contents(node, prefix) == before[has_log]
         elif isinstance(outcome, OutcomeUnknown):
-            is_right = "made in part" in str(outcome)
+            is_correct = "made in part" in str(outcome)
         else:
-            is_right = outcome == answer and contents(node, prefix) == expected[has_log]
-        if not is_right:
+            is_correct = outcome == expected_result and read_contents(node, prefix) == expected[has_log]
+        if not is_correct:
             wrong[command] = f"{outcome!r:.60}"
 
     assert not wrong, str(wrong)
@@ -122,16 +128,20 @@ def test_a_change_reports_truly_what_it_did_without_a_right(node, clerk, name):
 
 
 @pytest.mark.parametrize("missing", ["xadd", "zadd", "decrby", "time"])
-def test_a_right_that_was_never_granted_changes_nothing(engine_kind, node, clerk, missing):
+def test_missing_permission_raises_setup_error_and_changes_nothing(
+    engine_kind, node, restricted_url, missing
+):
     raw(node, "SET", "stock:chair", 5)
-    stock = redbolt.Stock(clerk("~*", "+@all", f"-{missing}"), log="log", engine=engine_kind, node_timeout=5)
+    stock = redbolt.Stock(
+        restricted_url("~*", "+@all", f"-{missing}"), log="log", engine=engine_kind, node_timeout=5
+    )
     with pytest.raises(SetupError, match="Nothing was changed"):
         stock.reserve({"chair": 1}, id="a")
     assert raw(node, "KEYS", "*") == [b"stock:chair"]
     assert raw(node, "GET", "stock:chair") == b"5"
 
 
-def test_a_wrong_password_is_named(engine_kind, clerk):
-    stock = redbolt.Stock(clerk().replace("secret", "wrong"), engine=engine_kind, node_timeout=5)
+def test_wrong_password_raises_setup_error(engine_kind, restricted_url):
+    stock = redbolt.Stock(restricted_url().replace("secret", "wrong"), engine=engine_kind, node_timeout=5)
     with pytest.raises(SetupError, match="WRONGPASS"):
         stock.take({"chair": 1})

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from redbolt import Count, Order
-from tests.stock.inspection import data, expire
+from tests.stock.helpers import dump_keys, expire
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
@@ -30,11 +30,11 @@ def server_time(server):
 
 def page_sizes(monitor):
     """How many keys each script has read, without the scripts that have read none."""
-    scripts = " ".join(words[0] for words in monitor.seen()).split("EVAL")
+    scripts = " ".join(arguments[0] for arguments in monitor.seen()).split("EVAL")
     return [script.count(".GET") for script in scripts if ".GET" in script]
 
 
-def test_a_reservation_says_when_it_ends(stock, valkey):
+def test_reserved_order_has_its_expiry_time_in_utc(stock, valkey):
     began = server_time(valkey)
     stock.reserve({"chair": 2}, id="a", ttl="1h", customer="ann")
     ended = server_time(valkey)
@@ -46,7 +46,7 @@ def test_a_reservation_says_when_it_ends(stock, valkey):
     assert order.until.utcoffset() == timedelta(0)
 
 
-def test_an_order_in_each_other_state(stock, valkey):
+def test_order_reports_sold_cancelled_and_expired_states(stock, valkey):
     stock.take({"chair": 1}, id="taken")
     for id in "confirmed", "released", "cancelled", "expired":
         stock.reserve({"chair": 2}, id=id, customer="ann")
@@ -63,7 +63,7 @@ def test_an_order_in_each_other_state(stock, valkey):
     expired = stock.order("expired")
     assert expired == Order("expired", "expired", {}, "ann", expired.until)
     assert expired.until <= server_time(valkey)
-    stock.release("expired")  # notes the end in the record
+    stock.release("expired")  # this stores the expiry in the order's record
     assert stock.order("expired") == expired
 
 
@@ -79,7 +79,7 @@ def test_an_id_without_an_order_gives_none(stock):
         assert stock.order(id) is None
 
 
-def test_an_order_has_its_names_as_strings(stock):
+def test_order_returns_id_items_and_customer_as_strings(stock):
     id = uuid.uuid4()
     stock.add({7: 1})
     stock.reserve({7: 1}, id=id, customer=5)
@@ -88,7 +88,7 @@ def test_an_order_has_its_names_as_strings(stock):
     assert stock.reservations(7) == [stock.order(str(id))]
 
 
-def test_counts_tells_what_is_for_sale_from_what_is_reserved(stock):
+def test_counts_separates_available_from_reserved(stock):
     stock.reserve({"chair": 5, "lamp": 1}, id="a", customer="ann")
     stock.reserve({"chair": 7}, id="b")
     stock.reserve({"chair": 100}, id="expired")
@@ -103,7 +103,7 @@ def test_counts_tells_what_is_for_sale_from_what_is_reserved(stock):
 
 
 @pytest.mark.parametrize(("size", "requests"), [(1000, 1), (2001, 3)])
-def test_counts_takes_one_request_for_a_thousand_articles(stock, valkey, size, requests):
+def test_counts_takes_one_request_per_thousand_items(stock, valkey, size, requests):
     raw(valkey, "MSET", *[word for number in range(size) for word in (f"stock:{number}", number)])
     stock.counts(["chair"])  # the first request is sent again, since the server lacks its script
 
@@ -112,14 +112,14 @@ def test_counts_takes_one_request_for_a_thousand_articles(stock, valkey, size, r
         assert len(page_sizes(monitor)) == requests
 
 
-def test_counts_takes_more_long_names_than_fit_into_a_request(stock):
+def test_counts_splits_long_names_over_several_requests(stock):
     articles = [f"{number:x>4096}" for number in range(100)]
     stock.add({articles[-1]: 3})
 
     assert stock.counts(articles) == dict.fromkeys(articles, (0, 0)) | {articles[-1]: (3, 0)}
 
 
-def test_reservations_lists_the_open_ones_by_their_end(stock):
+def test_reservations_lists_open_orders_by_expiry_time(stock):
     stock.reserve({"chair": 7, "lamp": 1}, id="last", ttl="3h", customer="ann")
     stock.reserve({"chair": 1}, id="second", ttl="9h")
     stock.reserve({"chair": 4}, id="first", ttl="1h")
@@ -156,13 +156,13 @@ def test_reading_changes_nothing(new_stock, valkey):
     stock.reserve({"chair": 1}, id="open")
     stock.reserve({"chair": 2}, id="expired")
     expire(stock, "expired")
-    before = data(valkey)
+    before = dump_keys(valkey)
 
     assert stock.counts(["chair", "sofa"]) == {"chair": (4, 1), "sofa": (0, 0)}
     assert stock.reservations("chair") == [stock.order("open")]
     assert stock.order("unknown") is None
 
-    assert data(valkey) == before
+    assert dump_keys(valkey) == before
 
 
 def test_results_are_pickled_under_their_public_names(stock):

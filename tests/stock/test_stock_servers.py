@@ -9,14 +9,14 @@ from redbolt._lock import script_calls
 from redbolt.local import LocalCluster
 from redbolt.stock import Count
 from tests.clients.test_cluster import SlotMove
-from tests.stock.every_call import (
-    CHANGES,
-    MANY,
-    contents,
+from tests.stock.write_calls import (
+    LARGE_CART,
+    WRITE_CALLS,
     contents_after,
     fast_path_calls,  # noqa: F401
-    fill,
     new_prefix,
+    populate,
+    read_contents,
 )
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -27,15 +27,15 @@ from tests.transaction.test_transaction_replicas import replica, servers  # noqa
 pytestmark = pytest.mark.usefixtures("fast_path_calls")
 
 
-def use_all(new_stock):
-    """Make each change and each read. ``new_stock()`` makes an empty stock."""
-    for name, (call, answer) in CHANGES.items():
+def run_all_calls(new_stock):
+    """Run each write call and each read call. ``new_stock()`` creates an empty stock."""
+    for name, (call, expected_result) in WRITE_CALLS.items():
         stock = new_stock()
-        fill(stock)
-        assert call(stock) == answer, name
+        populate(stock)
+        assert call(stock) == expected_result, name
 
     with pytest.raises(OutOfStock):
-        stock.take(dict.fromkeys(MANY, 2000))
+        stock.take(dict.fromkeys(LARGE_CART, 2000))
     assert stock.counts(["chair", "table"]) == {"chair": Count(43, 4), "table": Count(0, 0)}
     assert stock.order("sold").cart == {"chair": 3}
     assert {order.id for order in stock.reservations("chair")} == {"open", "other"}
@@ -49,22 +49,24 @@ def use_all(new_stock):
 
 
 @each_api
-def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
+def test_write_raises_outcome_unknown_unless_a_replica_confirms(new_stock, servers, replica):  # noqa: F811
     raw(servers[0], "FLUSHALL")
-    patient, hasty = (new_stock(servers[0].url, replicas=1, replica_timeout=limit) for limit in (10, 0.01))
-    patient.add({"chair": 5})
+    replicated, fail_fast = (
+        new_stock(servers[0].url, replicas=1, replica_timeout=limit) for limit in (10, 0.01)
+    )
+    replicated.add({"chair": 5})
     assert raw(replica, "GET", "stock:chair") == b"5"
 
     replica.pause()
     for _ in range(2):
         with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
-            hasty.take({"chair": 1}, id="a")
+            fail_fast.take({"chair": 1}, id="a")
     with pytest.raises(OutOfStock):
-        hasty.take({"chair": 5})
-    assert hasty.available("chair") == 4
+        fail_fast.take({"chair": 5})
+    assert fail_fast.available("chair") == 4
 
     replica.resume()
-    assert patient.take({"chair": 1}, id="a") == {"chair": 4}
+    assert replicated.take({"chair": 1}, id="a") == {"chair": 4}
     assert raw(replica, "GET", "stock:chair") == b"4"
 
 
@@ -72,28 +74,28 @@ def test_replicas_confirm_a_change(new_stock, servers, replica):  # noqa: F811
 @pytest.mark.slow
 def test_each_change_waits_for_the_replicas(new_stock, servers, replica):  # noqa: F811
     primary = servers[0]
-    for name, (call, answer) in CHANGES.items():
+    for name, (call, expected_result) in WRITE_CALLS.items():
         prefix = new_prefix()
         stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=10)
-        fill(stock)
-        assert call(stock) == answer, name
-        assert contents(replica, prefix) == contents(primary, prefix), name
+        populate(stock)
+        assert call(stock) == expected_result, name
+        assert read_contents(replica, prefix) == read_contents(primary, prefix), name
 
 
 @pytest.mark.slow
 def test_a_change_that_no_replica_confirms_is_made_once(new_stock, servers, replica):  # noqa: F811
     primary = servers[0]
     replica.pause()
-    for name, (call, _) in CHANGES.items():
+    for name, (call, _) in WRITE_CALLS.items():
         prefix = new_prefix()
-        fill(new_stock(primary.url, prefix=prefix))
+        populate(new_stock(primary.url, prefix=prefix))
         stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=0.001)
         with pytest.raises(OutOfStock):
-            stock.take({"table": 1})  # the next sale is a usual one
+            stock.take({"table": 1})  # the next sale takes the fast path
 
         with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it"):
             call(stock)
-        assert contents(primary, prefix) == contents_after(primary, call), name
+        assert read_contents(primary, prefix) == contents_after(primary, call), name
 
 
 # ---- a cluster ----
@@ -102,14 +104,14 @@ def test_a_change_that_no_replica_confirms_is_made_once(new_stock, servers, repl
 @pytest.fixture(scope="module")
 def cluster():
     config = "--cluster-allow-replica-migration", "no"
-    with LocalCluster(replicas=0, node_timeout=30, config=config) as made:
-        yield made
+    with LocalCluster(replicas=0, node_timeout=30, config=config) as cluster:
+        yield cluster
         redbolt.close()
 
 
 @pytest.mark.slow
 @each_api
-def test_in_a_cluster(new_stock, actors, cluster):
+def test_stock_and_limiter_work_in_a_cluster(new_stock, actors, cluster):
     name = f"{actors.api} {actors.engine_kind}"
     tag = f"{{{name}}}"
     for options in {}, {"prefix": "{}:"}, {"prefix": tag, "log": "log"}, {"prefix": tag, "lock": "{article}"}:
@@ -120,7 +122,7 @@ def test_in_a_cluster(new_stock, actors, cluster):
         prefix = new_prefix(name)
         return new_stock(cluster.url, prefix=prefix, log=prefix + "log", lock=prefix + "lock:{article}")
 
-    use_all(lambda: new_stock(cluster.url, prefix=new_prefix(name)))
+    run_all_calls(lambda: new_stock(cluster.url, prefix=new_prefix(name)))
     limiter = actors.classes.RateLimiter(cluster.url, tag, "1/h", engine=actors.engine_kind)
     assert limiter.acquire()
     assert not limiter.acquire(blocking=False)
@@ -136,38 +138,38 @@ def test_in_a_cluster(new_stock, actors, cluster):
 
     move = SlotMove(cluster, tag)
     move.begin()
-    using = InBackground(lambda: use_all(with_log_and_lock))
+    using = InBackground(lambda: run_all_calls(with_log_and_lock))
     move.keys()
     move.end()
     using.result(30)
 
 
 @pytest.mark.slow
-def test_no_change_runs_while_its_slot_moves(new_stock, engine_kind, cluster, monkeypatch):
+def test_writes_are_refused_while_the_slot_migrates(new_stock, engine_kind, cluster, monkeypatch):
     """A script would stop halfway, at a key that it has emptied and writes again."""
     tag = f"moving {engine_kind}"
-    prefixes = {name: new_prefix(tag) for name in CHANGES}
+    prefixes = {name: new_prefix(tag) for name in WRITE_CALLS}
     stocks = {name: new_stock(cluster.url, prefix=prefix) for name, prefix in prefixes.items()}
     for stock in stocks.values():
-        fill(stock)
+        populate(stock)
 
     move = SlotMove(cluster, tag)
     move.begin()
     with monkeypatch.context() as patch:
         patch.setattr(script_calls, "max_timeout_ns", lambda timeout_ns: 0)
         patch.setattr(script_calls, "SLOT_MIGRATION_TIMEOUT_NS", 0)
-        patch.setattr(SlotEngine, "next_retry", lambda *_: None)  # as when its time is up
-        for name, (call, _) in CHANGES.items():
+        patch.setattr(SlotEngine, "next_retry", lambda *_: None)  # as if the retries had timed out
+        for name, (call, _) in WRITE_CALLS.items():
             with pytest.raises(NodesUnavailable) as caught:
                 call(stocks[name])
             assert not isinstance(caught.value, OutcomeUnknown), name
     move.keys()
     move.end()
 
-    for name, (call, answer) in CHANGES.items():
+    for name, (call, expected_result) in WRITE_CALLS.items():
         stock = stocks[name]
         assert stock.counts(["chair", "lamp"]) == {"chair": Count(43, 4), "lamp": Count(48, 2)}, name
-        assert call(stock) == answer, name
+        assert call(stock) == expected_result, name
 
 
 # ---- other servers ----
@@ -176,7 +178,7 @@ def test_no_change_runs_while_its_slot_moves(new_stock, engine_kind, cluster, mo
 @pytest.mark.slow
 @pytest.mark.optional
 @pytest.mark.parametrize("other", ["kvrocks", "twemproxy"])
-def test_on_other_servers(engine_kind, other, request):
+def test_stock_and_limiter_work_on_redis_compatible_servers(engine_kind, other, request):
     url = request.getfixturevalue(other)
 
     def new_stock(has_log):
@@ -184,8 +186,8 @@ def test_on_other_servers(engine_kind, other, request):
         log = prefix + "log" if has_log else None
         return redbolt.Stock(url, prefix, log=log, engine=engine_kind, node_timeout=5)
 
-    use_all(lambda: new_stock(has_log=False))
-    use_all(lambda: new_stock(has_log=True))
+    run_all_calls(lambda: new_stock(has_log=False))
+    run_all_calls(lambda: new_stock(has_log=True))
 
     name = new_prefix() + "sms"
     limiter = redbolt.RateLimiter(url, name, "2/h", blocking=False, engine=engine_kind, node_timeout=5)

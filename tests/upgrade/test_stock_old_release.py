@@ -13,7 +13,7 @@ import pytest
 
 import redbolt
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit, RateLimited
-from tests.stock.inspection import AT_ONCE, HOLDS, expire, logged, refusal
+from tests.stock.helpers import HOLDS_KEY, MIN_TTL, assert_raises, expire, log_entries
 from tests.support import old_release
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -81,7 +81,7 @@ def test_old_and_new_stocks_share_counts_and_take_carts_atomically(stocks):
     assert other.add({"chair": 1, 7: 2}) == {"chair": 11, 7: 2}
     assert one.take({"chair": 4, "7": 1}) == {"chair": 7, "7": 1}
 
-    assert refusal(OutOfStock, other.take, {"chair": 1, 7: 3}).short == {7: 2}
+    assert assert_raises(OutOfStock, other.take, {"chair": 1, 7: 3}).short == {7: 2}
     assert (one.available("chair"), one.available(7)) == (7, 1)
 
 
@@ -103,24 +103,24 @@ def test_id_used_by_the_other_version_rejects_a_different_call(stocks):
     one, other = stocks
     one.take({"chair": 2}, id="order", customer="ann")
 
-    refusal(OrderMismatch, other.take, {"chair": 3}, id="order", customer="ann")
-    refusal(OrderMismatch, other.take, {"chair": 2}, id="order", customer="bob")
-    refusal(OrderMismatch, other.reserve, {"chair": 2}, id="order", customer="ann")
-    refusal(OrderMismatch, other.add, {"chair": 2}, id="order")
+    assert_raises(OrderMismatch, other.take, {"chair": 3}, id="order", customer="ann")
+    assert_raises(OrderMismatch, other.take, {"chair": 2}, id="order", customer="bob")
+    assert_raises(OrderMismatch, other.reserve, {"chair": 2}, id="order", customer="ann")
+    assert_raises(OrderMismatch, other.add, {"chair": 2}, id="order")
     assert one.available("chair") == 8
 
 
 def test_reservation_of_the_other_version_is_respected_and_confirmed(stocks, valkey):
     one, other = stocks
     one.reserve({"chair": 7}, id="order")
-    assert refusal(OutOfStock, other.take, {"chair": 4}).short == {"chair": 1}
+    assert assert_raises(OutOfStock, other.take, {"chair": 4}).short == {"chair": 1}
 
     other.confirm("order")
     one.confirm("order")
-    one.extend("order", AT_ONCE)  # has no effect on goods that are sold
+    one.extend("order", MIN_TTL)  # has no effect on goods that are sold
 
     assert one.available("chair") == 3
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
 
 
 @pytest.mark.parametrize("call", ["take", "reserve"])
@@ -131,7 +131,7 @@ def test_order_of_the_other_version_is_cancelled_once(stocks, call):
     assert other.cancel("order")
     assert not one.cancel("order")
 
-    assert refusal(OrderEnded, one.confirm, "order").state == "cancelled"
+    assert assert_raises(OrderEnded, one.confirm, "order").state == "cancelled"
     assert one.available("chair") == 10
 
 
@@ -139,21 +139,21 @@ def test_cancel_prevents_a_late_take_by_the_other_version(stocks):
     one, other = stocks
     assert not one.cancel("order")
 
-    assert refusal(OrderEnded, other.take, {"chair": 1}, id="order").state == "cancelled"
+    assert assert_raises(OrderEnded, other.take, {"chair": 1}, id="order").state == "cancelled"
     assert one.available("chair") == 10
 
 
 def test_expired_reservation_of_the_other_version_is_returned_once(stocks):
     one, other = stocks
     one.reserve({"chair": 2}, id="lasting")
-    one.reserve({"chair": 7}, id="expiring", ttl=AT_ONCE, customer="ann", limit=7)
+    one.reserve({"chair": 7}, id="expiring", ttl=MIN_TTL, customer="ann", limit=7)
     eventually(lambda: other.available("chair") != 1, what="the reservation has expired")
 
     assert other.take({"chair": 5}, customer="ann", limit=7) == {"chair": 3}
     assert one.take({"chair": 1}) == {"chair": 2}
 
-    assert refusal(OrderEnded, other.confirm, "expiring").state == "expired"
-    assert refusal(OrderEnded, one.extend, "expiring", "1h").state == "expired"
+    assert assert_raises(OrderEnded, other.confirm, "expiring").state == "expired"
+    assert assert_raises(OrderEnded, one.extend, "expiring", "1h").state == "expired"
     assert not one.cancel("expiring")
     assert other.available("chair") == 2
 
@@ -163,14 +163,14 @@ def test_reservation_can_be_extended_by_the_other_version(stocks, valkey):
     one.reserve({"chair": 7}, id="order", ttl="1h")
 
     other.extend("order", "3h")
-    reserved, extended = (int(entry["until"]) for entry in logged(valkey)[1:])
+    reserved, extended = (int(entry["until"]) for entry in log_entries(valkey)[1:])
     assert extended - reserved == pytest.approx(2 * 3_600_000, abs=600_000)
     assert one.available("chair") == 3
 
-    other.extend("order", AT_ONCE)
+    other.extend("order", MIN_TTL)
     eventually(lambda: one.available("chair") != 3, what="the reservation has expired")
     assert one.take({"chair": 1}) == {"chair": 9}
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
 
 
 def test_customer_limit_counts_the_orders_of_both_versions(stocks):
@@ -178,10 +178,10 @@ def test_customer_limit_counts_the_orders_of_both_versions(stocks):
     ann = {"customer": "ann", "limit": 5}
     one.take({"chair": 2}, id="bought", **ann)
     one.reserve({"chair": 3}, id="held", **ann)
-    assert refusal(OverLimit, other.take, {"chair": 1}, **ann).short == {"chair": 1}
+    assert assert_raises(OverLimit, other.take, {"chair": 1}, **ann).short == {"chair": 1}
 
     other.confirm("held")
-    assert refusal(OverLimit, one.reserve, {"chair": 2}, id="more", **ann).short == {"chair": 2}
+    assert assert_raises(OverLimit, one.reserve, {"chair": 2}, id="more", **ann).short == {"chair": 2}
 
     other.cancel("bought")
     assert one.take({"chair": 2}, **ann) == {"chair": 5}
@@ -195,13 +195,13 @@ def test_both_versions_write_the_same_log_format(stocks, valkey):
     other.extend("b", "1h")
     one.confirm("b")
     other.cancel("b")
-    one.reserve({"chair": 3}, id="c", ttl=AT_ONCE)
+    one.reserve({"chair": 3}, id="c", ttl=MIN_TTL)
     eventually(lambda: other.available("chair") != 6, what="the reservation has expired")
     other.add({"chair": 4}, id="d")
 
     entries = [
         (entry["event"], entry["id"], json.loads(entry["cart"]), entry["customer"], entry["until"].isdigit())
-        for entry in logged(valkey)
+        for entry in log_entries(valkey)
     ]
     assert entries == [
         ("add", "", {"chair": 10}, "", False),
@@ -223,7 +223,7 @@ def test_stock_waits_for_a_lock_held_by_the_other_version(factory_pair):
     stock.add({"chair": 10})
 
     assert lock.acquire()
-    refusal(LockTimeout, stock.take, {"chair": 1})
+    assert_raises(LockTimeout, stock.take, {"chair": 1})
     lock.release()
 
     assert stock.take({"chair": 1}) == {"chair": 9}
@@ -249,7 +249,7 @@ def test_old_and_new_sellers_together_sell_exactly_the_stock(factories, valkey):
     run_concurrently(lambda number, stock: [stock.confirm(order) for order in sold[number - 1]], sellers)
 
     assert [(stock.available("chair"), stock.available("table")) for stock in sellers] == [(0, 50)] * 4
-    sales = [entry["id"] for entry in logged(valkey) if entry["event"] in ("take", "confirm")]
+    sales = [entry["id"] for entry in log_entries(valkey) if entry["event"] in ("take", "confirm")]
     assert Counter(sales) == Counter(order for orders in sold for order in orders)
 
 
@@ -314,8 +314,8 @@ def test_the_orders_of_an_old_process_are_read_and_released(old, new):
     assert new.release("held")
     assert not new.release("late")
 
-    assert refusal(OrderEnded, old.confirm, "held").state == "cancelled"
-    assert refusal(OrderEnded, old.reserve, {"chair": 1}, id="late").state == "cancelled"
+    assert assert_raises(OrderEnded, old.confirm, "held").state == "cancelled"
+    assert assert_raises(OrderEnded, old.reserve, {"chair": 1}, id="late").state == "cancelled"
     assert old.take({"chair": 4}, **ANN_WITH_LIMIT) == {"chair": 5}
 
 
@@ -324,10 +324,10 @@ def test_the_orders_of_an_old_process_are_read_and_released(old, new):
 def test_an_old_process_ends_a_changed_reservation(old, new, valkey, reserved_by, end, lamps):
     (old if reserved_by == "old" else new).reserve({"chair": 3, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
     new.change("order", {"lamp": 5})
-    assert refusal(OverLimit, old.take, {"lamp": 1}, **ANN_WITH_LIMIT).short == {"lamp": 1}
+    assert assert_raises(OverLimit, old.take, {"lamp": 1}, **ANN_WITH_LIMIT).short == {"lamp": 1}
 
     if end == "expire":
-        old.extend("order", AT_ONCE)
+        old.extend("order", MIN_TTL)
         eventually(lambda: old.available("lamp") != 5, what="the reservation has expired")
     else:
         getattr(old, end)("order")
@@ -335,7 +335,7 @@ def test_an_old_process_ends_a_changed_reservation(old, new, valkey, reserved_by
     assert old.take({"chair": 5}, **ANN_WITH_LIMIT) == {"chair": 5}
     assert old.take({"lamp": 1}) == {"lamp": lamps - 1}
     assert new.counts(["chair", "lamp"]) == {"chair": (5, 0), "lamp": (lamps - 1, 0)}
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
 
 
 def test_old_process_preserves_the_limit_and_original_cart_of_an_order(old, new):
@@ -344,21 +344,21 @@ def test_old_process_preserves_the_limit_and_original_cart_of_an_order(old, new)
     new.change("order", {"chair": 2})
 
     old.extend("order", "3h")
-    assert refusal(OverLimit, new.change, "order", {"chair": 6}).short == {"chair": 1}
+    assert assert_raises(OverLimit, new.change, "order", {"chair": 6}).short == {"chair": 1}
 
     old.confirm("order")
     assert new.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT) == {"chair": 9}
-    assert refusal(OverLimit, new.take, {"chair": 4}, **ANN_WITH_LIMIT).short == {"chair": 1}
+    assert assert_raises(OverLimit, new.take, {"chair": 4}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
 
 @pytest.mark.parametrize("sold_by", ["old", "new"])
 def test_old_process_cancels_only_the_unrefunded_items(release, old, new, sold_by):
     (old if sold_by == "old" else new).take({"chair": 5, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
     new.refund("order", {"chair": 2, "lamp": 1}, id="return")
-    assert refusal(OverLimit, old.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 1}
+    assert assert_raises(OverLimit, old.take, {"chair": 3}, **ANN_WITH_LIMIT).short == {"chair": 1}
     if release == "0.1.0-4":  # this release does not know the original cart of a refunded order
-        refusal(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
-    refusal(OrderMismatch, old.cancel, "return")
+        assert_raises(OrderMismatch, old.take, {"chair": 5, "lamp": 1}, id="order", **ANN_WITH_LIMIT)
+    assert_raises(OrderMismatch, old.cancel, "return")
 
     assert old.cancel("order")
 
@@ -372,7 +372,7 @@ def test_an_old_process_sells_no_more_than_a_recount_has_found(old, new):
     expire(new, "expired")
 
     new.set({"chair": 2})
-    refusal(OutOfStock, old.take, {"chair": 1})
+    assert_raises(OutOfStock, old.take, {"chair": 1})
 
     assert old.cancel("open")
     assert not old.cancel("expired")
@@ -387,7 +387,7 @@ def test_old_process_respects_reset_limits(old, new):
     new.cancel("earlier")
 
     for stock in old, new:
-        assert refusal(OverLimit, stock.take, {"chair": 2}, **ANN_WITH_LIMIT).short == {"chair": 1}
+        assert assert_raises(OverLimit, stock.take, {"chair": 2}, **ANN_WITH_LIMIT).short == {"chair": 1}
 
 
 def test_old_process_does_not_return_swept_items_again(old, new, valkey, clock):
@@ -396,7 +396,7 @@ def test_old_process_does_not_return_swept_items_again(old, new, valkey, clock):
     for _ in range(3):
         clock(1.1)
         new.take({"lamp": 1})
-    assert not raw(valkey, "EXISTS", HOLDS)
+    assert not raw(valkey, "EXISTS", HOLDS_KEY)
 
     assert not old.cancel("abandoned")
     assert old.reserve({"chair": 1}, id="next") == {"chair": 9}
@@ -435,10 +435,10 @@ def test_stock_pickled_by_the_other_version_keeps_its_settings(
     keep = 3600 if options else 86_400
     assert raw(valkey, "GET", f"{prefix}chair") == b"2"
     assert keep - 600 < raw(valkey, "TTL", f"redbolt_stock:{{{prefix}}}:order:order") <= keep
-    assert len(logged(valkey)) == (3 if options else 0)
+    assert len(log_entries(valkey)) == (3 if options else 0)
     if options:
         raw(valkey, "SET", "lock:chair", "token")
-        refusal(LockTimeout, stock.take, {"chair": 1})
+        assert_raises(LockTimeout, stock.take, {"chair": 1})
 
 
 # ---- RateLimiter ----
@@ -549,6 +549,6 @@ def test_adjust_is_applied_once_and_logged_alike_by_both_versions(factory_pair, 
         assert stock.adjust({"chair": -3}, id="till") == {"chair": 7}
     assert other.adjust({"chair": -3}, id="breakage") == {"chair": 4}
 
-    _, first, second = logged(valkey)
+    _, first, second = log_entries(valkey)
     assert first.keys() == second.keys()
     assert [(entry["event"], entry["call"]) for entry in (first, second)] == [("set", "adjust")] * 2

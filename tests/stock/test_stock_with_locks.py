@@ -1,4 +1,4 @@
-"""With ``lock=``, a `Stock` stays exact beside code that changes the counts under a lock."""
+"""With ``lock=``, a `Stock`'s counts stay exact while other code changes them under a lock."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -21,8 +21,8 @@ LOCKS = {
 
 @pytest.fixture
 def client(valkey):
-    with redis.Redis.from_url(valkey.url) as made:
-        yield made
+    with redis.Redis.from_url(valkey.url) as client:
+        yield client
 
 
 @each_api
@@ -34,18 +34,18 @@ def test_a_call_waits_while_the_lock_is_held(new_stock, client, kind):
     stock.reserve({"chair": 1}, id="b")
     held, done = threading.Event(), threading.Event()
 
-    def old_code():
+    def sell_under_lock():
         with LOCKS[kind](client, "lock:chair"):
             left = int(client.get("stock:chair"))
             held.set()
             done.wait()
             client.set("stock:chair", left - 1)
 
-    holder = InBackground(old_code)
+    holder = InBackground(sell_under_lock)
     try:
         assert held.wait(10)
-        hasty = new_stock(lock="lock:{article}", blocking_timeout=0.01)
-        for call in lambda: hasty.add({"chair": 1}), lambda: hasty.cancel("b"):
+        fail_fast = new_stock(lock="lock:{article}", blocking_timeout=0.01)
+        for call in lambda: fail_fast.add({"chair": 1}), lambda: fail_fast.cancel("b"):
             with pytest.raises(redbolt.LockTimeout, match="lock:chair"):
                 call()
         assert (stock.available("chair"), stock.confirm("a"), stock.take({"lamp": 1})) == (
@@ -53,9 +53,9 @@ def test_a_call_waits_while_the_lock_is_held(new_stock, client, kind):
             None,
             {"lamp": 4},
         )
-        scripts = client.info("commandstats")["cmdstat_set"]["calls"]
+        sets = client.info("commandstats")["cmdstat_set"]["calls"]
         taking = InBackground(lambda: stock.take({"chair": 1, "lamp": 1}))
-        eventually(lambda: client.info("commandstats")["cmdstat_set"]["calls"] > scripts)
+        eventually(lambda: client.info("commandstats")["cmdstat_set"]["calls"] > sets)
     finally:
         done.set()
     assert taking.result(30) == {"chair": 1, "lamp": 3}
@@ -87,11 +87,11 @@ CHANGES_OF_CHAIRS = {
 @pytest.mark.parametrize("name", CHANGES_OF_CHAIRS)
 def test_each_change_of_a_count_waits_for_its_lock(shop, new_stock, client, name):
     call, result, chairs = CHANGES_OF_CHAIRS[name]
-    hasty = new_stock(lock="lock:{article}", log="log", blocking_timeout=0.01)
+    fail_fast = new_stock(lock="lock:{article}", log="log", blocking_timeout=0.01)
 
     with redbolt.Lock(client, "lock:chair", node_timeout=5):
         with pytest.raises(redbolt.LockTimeout, match="lock:chair"):
-            InBackground(lambda: call(hasty)).result()
+            InBackground(lambda: call(fail_fast)).result()
 
         sets = client.info("commandstats")["cmdstat_set"]["calls"]
         waiting = InBackground(lambda: call(shop))
@@ -107,14 +107,14 @@ def test_each_change_of_a_count_waits_for_its_lock(shop, new_stock, client, name
 
 @each_api
 def test_calls_that_leave_a_count_alone_do_not_wait_for_its_lock(shop, new_stock, client):
-    hasty = new_stock(lock="lock:{article}", blocking_timeout=0)
+    fail_fast = new_stock(lock="lock:{article}", blocking_timeout=0)
     client.set("lock:chair", "token")
 
-    assert hasty.counts(["chair"]) == {"chair": (6, 2)}
-    assert hasty.reservations("chair") == [shop.order("reserved")]
-    assert hasty.refund("sold", {"lamp": 1}) == {"lamp": 8}
-    assert not hasty.release("sold")
-    hasty.reset_limits()
+    assert fail_fast.counts(["chair"]) == {"chair": (6, 2)}
+    assert fail_fast.reservations("chair") == [shop.order("reserved")]
+    assert fail_fast.refund("sold", {"lamp": 1}) == {"lamp": 8}
+    assert not fail_fast.release("sold")
+    fail_fast.reset_limits()
 
 
 def test_the_sweep_leaves_a_locked_count_alone(new_stock, server_clock, node, monkeypatch):
@@ -136,7 +136,7 @@ def test_the_sweep_leaves_a_locked_count_alone(new_stock, server_clock, node, mo
 
 
 @pytest.mark.parametrize("kind", LOCKS)
-def test_old_code_stays_exact(new_stock, client, kind):
+def test_counts_stay_exact_with_concurrent_lock_based_code(new_stock, client, kind):
     stock = new_stock(lock="lock:{article}")
     stock.add({"chair": 200, "lamp": 200})
 
@@ -154,8 +154,8 @@ def test_old_code_stays_exact(new_stock, client, kind):
 
 
 @pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
-def test_calls_do_not_wait_for_one_another(new_stock, valkey, cart):
-    """Else, once one has had to wait, all would go on at the speed of the lock."""
+def test_stock_call_does_not_wait_for_locks_held_by_another_stock_call(new_stock, valkey, cart):
+    """Otherwise, after one call had to wait, all later calls would be serialized by the lock."""
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
     with redbolt.MultiLock(*stock._article_locks([f"lock:{article}" for article in cart])):
         assert raw(valkey, "EXISTS", "lock:chair")
@@ -163,7 +163,7 @@ def test_calls_do_not_wait_for_one_another(new_stock, valkey, cart):
 
 
 @pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
-def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind):
+def test_call_by_the_lock_holder_raises_instead_of_deadlocking(new_stock, client, engine_kind, kind):
     with (
         LOCKS[kind](client, "lock:chair", engine=engine_kind),
         pytest.raises(redbolt.LockError, match="itself"),
@@ -173,16 +173,16 @@ def test_a_holder_does_not_wait_for_itself(new_stock, client, engine_kind, kind)
 
 @each_api
 @pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
-def test_a_lock_that_is_lost_does_not_hide_the_result(new_stock, valkey, monkeypatch, cart):
+def test_call_returns_its_result_even_if_its_lock_is_lost(new_stock, valkey, monkeypatch, cart):
     stock = new_stock(lock="lock:{article}")
     steps = changes.add
 
-    def then_deleted(*call):
+    def add_then_delete_lock(*call):
         try:
             return (yield from steps(*call))
         finally:
             raw(valkey, "DEL", "lock:chair")
 
-    monkeypatch.setattr(changes, "add", then_deleted)
+    monkeypatch.setattr(changes, "add", add_then_delete_lock)
     raw(valkey, "SET", "lock:chair", "token")
     assert stock.add(cart) == cart

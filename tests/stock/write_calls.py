@@ -1,4 +1,4 @@
-"""Each change of a `Stock`, on each of its ways through the scripts, for tests that apply a fault to all."""
+"""A write call for each path through a `Stock`'s scripts, for tests that apply a fault to all of them."""
 
 import itertools
 from typing import NamedTuple
@@ -9,20 +9,20 @@ import redbolt
 from redbolt._stock import profile
 from tests.support.clients import raw
 
-MANY = {f"seat {number:02}": 1 for number in range(60)}
-"""A cart whose answer is too long for a vote."""
-PLENTY = dict.fromkeys(MANY, 1000)
-ORDERS = "open", "other", "ann's", "sold", "new"
+LARGE_CART = {f"seat {number:02}": 1 for number in range(60)}
+"""A cart whose reply is too long to fit into a vote."""
+LARGE_SUPPLY = dict.fromkeys(LARGE_CART, 1000)
+ORDER_IDS = "open", "other", "ann's", "sold", "new"
 
-CHANGES = {
+WRITE_CALLS = {
     "add": (lambda stock: stock.add({"chair": 5}), {"chair": 48}),
-    "add many": (lambda stock: stock.add(MANY, id="new"), dict.fromkeys(MANY, 1001)),
+    "add many": (lambda stock: stock.add(LARGE_CART, id="new"), dict.fromkeys(LARGE_CART, 1001)),
     "set": (lambda stock: stock.set({"chair": 9, "lamp": 2}), {"chair": 5, "lamp": 0}),
     "adjust": (lambda stock: stock.adjust({"chair": -3, "lamp": 2}), {"chair": 40, "lamp": 50}),
     "take": (lambda stock: stock.take({"chair": 1}), {"chair": 42}),
     "take with an id": (lambda stock: stock.take({"chair": 1}, id="new"), {"chair": 42}),
     "take for a customer": (lambda stock: stock.take({"chair": 1}, id="new", customer="ann"), {"chair": 42}),
-    "take many": (lambda stock: stock.take(MANY), dict.fromkeys(MANY, 999)),
+    "take many": (lambda stock: stock.take(LARGE_CART), dict.fromkeys(LARGE_CART, 999)),
     "reserve": (lambda stock: stock.reserve({"chair": 3}, id="new"), {"chair": 40}),
     "reserve more than ever": (lambda stock: stock.reserve({"chair": 8}, id="new"), {"chair": 35}),
     "confirm": (lambda stock: stock.confirm("open"), None),
@@ -35,13 +35,13 @@ CHANGES = {
     "refund with an id": (lambda stock: stock.refund("sold", {"chair": 1}, id="new"), {"chair": 44}),
     "reset_limits": (lambda stock: stock.reset_limits(), None),
 }
-"""A call, and what it returns after `fill`."""
+"""Each entry is a call, and its expected result after `populate`."""
 
 _numbers = itertools.count()
 
 
-def fill(stock):
-    stock.add({"chair": 50, "lamp": 50} | PLENTY)
+def populate(stock):
+    stock.add({"chair": 50, "lamp": 50} | LARGE_SUPPLY)
     stock.reserve({"chair": 2}, id="open")
     stock.reserve({"chair": 2}, id="other")
     stock.reserve({"lamp": 2}, id="ann's", customer="ann", limit=9)
@@ -49,13 +49,13 @@ def fill(stock):
 
 
 def new_prefix(tag=None):
-    """A prefix that no stock has had."""
+    """Return an unused key prefix."""
     number = next(_numbers)
     return f"{{{tag or number}}}:{number}:"
 
 
 class Contents(NamedTuple):
-    """What a stock holds, without the times, which differ between two stocks."""
+    """The state of a stock, without the timestamps, which differ between two stocks."""
 
     counts: dict
     orders: list
@@ -64,11 +64,11 @@ class Contents(NamedTuple):
     events: int
 
 
-def contents(node, prefix):
+def read_contents(node, prefix):
     """Read the stock with this prefix, whose log is ``prefix + "log"`` if it has one."""
     stock = redbolt.Stock(node.url, prefix, node_timeout=5)
     keys = stock._stock_profile
-    orders = filter(None, map(stock.order, ORDERS))
+    orders = filter(None, map(stock.order, ORDER_IDS))
     fields = raw(node, "HKEYS", keys.bought)
     return Contents(
         counts=stock.counts(["chair", "lamp", "seat 00", "seat 59"]),
@@ -90,27 +90,27 @@ def _is_extended(order, stock):
 
 
 def contents_after(node, call, has_log=False):
-    """What a call leaves if nothing goes wrong."""
+    """Return the contents of a populated stock after the call, without any fault."""
     prefix = new_prefix()
     stock = redbolt.Stock(node.url, prefix, log=prefix + "log" if has_log else None, node_timeout=5)
-    fill(stock)
+    populate(stock)
     call(stock)
-    return contents(node, prefix)
+    return read_contents(node, prefix)
 
 
 @pytest.fixture
 def fast_path_calls(monkeypatch):
-    """Only the first sale of a stock inspects it, so later ones are usual however slow the machine is."""
+    """Let only a stock's first sale inspect it, so later calls take the fast path even on a slow machine."""
     inspected = []
     note_nothing_abandoned = profile.StockProfile.note_nothing_abandoned
 
-    def note(one):
-        inspected.append(one)
-        note_nothing_abandoned(one)
+    def record_inspection(stock_profile):
+        inspected.append(stock_profile)
+        note_nothing_abandoned(stock_profile)
 
-    monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", note)
+    monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", record_inspection)
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 3600 * 10**9)
     yield
-    for one in inspected:  # equal stocks of later tests share these profiles
-        one.inspect_ns = 0
-        one.uses_fast_path = False
+    for stock_profile in inspected:  # equal stocks of later tests share these profiles
+        stock_profile.inspect_ns = 0
+        stock_profile.uses_fast_path = False
