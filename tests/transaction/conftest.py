@@ -14,29 +14,29 @@ from tests.support.transactions import LOCK_TYPES, GuardedData, TransactionQueue
 
 @pytest.fixture(params=LOCK_TYPES)
 def lock_type(request: pytest.FixtureRequest) -> str:
-    """Each class of locks with transactions in turn."""
+    """The name of each lock class that supports transactions."""
     name: str = request.param
     return name
 
 
 @pytest.fixture
 def data(api: str, engine_kind: str, lock_type: str, valkey: LocalNode) -> GuardedData:
-    """An empty server, for each kind of caller, engine and lock in turn."""
+    """An empty server, for each combination of API, engine and lock type."""
     return GuardedData(api, engine_kind, valkey, lock_type)
 
 
 @pytest.fixture
 def queue(data: GuardedData) -> Iterator[TransactionQueue]:
-    """Transactions that wait behind one another, for each kind of `data`."""
-    made = TransactionQueue(data)
-    yield made
-    made.close()
+    """A helper that queues transactions behind one another on the server of `data`."""
+    queue = TransactionQueue(data)
+    yield queue
+    queue.close()
 
 
 @pytest.fixture
 def proxy(data: GuardedData) -> Iterator[FaultProxy]:
     """A proxy between the locks of `data` and their server."""
-    with FaultProxy(data.server) as made:
-        data.url = made.url
-        yield made
+    with FaultProxy(data.server) as proxy:
+        data.url = proxy.url
+        yield proxy
         redbolt.close()

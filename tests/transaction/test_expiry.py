@@ -1,4 +1,4 @@
-"""Times to live in a transaction: keys that expire during the block, and fields that have one."""
+"""TTLs in a transaction: keys that expire during the block, and hash fields with a TTL."""
 
 from random import Random
 
@@ -12,7 +12,7 @@ from tests.support.transactions import as_acl_user, in_thread_or_task
 FIELD = Field("key", "f")
 
 
-def run(*commands):
+def writer_of(*commands):
     def write(tx):
         for command in commands:
             tx.run(*command.split())
@@ -21,26 +21,26 @@ def run(*commands):
 
 
 WRITES = {
-    "a new window": ("key", run("INCR key", "PEXPIRE key 60000 NX"), True),
+    "a new window": ("key", writer_of("INCR key", "PEXPIRE key 60000 NX"), True),
     "set with a ttl": ("key", lambda tx: tx.set("key", 4, ttl=60), True),
-    "SET EX": ("key", run("SET key 4 EX 60"), True),
+    "SET EX": ("key", writer_of("SET key 4 EX 60"), True),
     "del": ("key", lambda tx: tx.__delitem__("key"), True),
-    "a hash with a ttl": (FIELD, run("HINCRBY key f 1", "EXPIRE key 60"), True),
+    "a hash with a ttl": (FIELD, writer_of("HINCRBY key f 1", "EXPIRE key 60"), True),
     "del of a field": (FIELD, lambda tx: tx.__delitem__(FIELD), True),
-    "a set with a ttl": (Member("key", "other"), run("SADD key other", "EXPIRE key 60"), True),
+    "a set with a ttl": (Member("key", "other"), writer_of("SADD key other", "EXPIRE key 60"), True),
     "assigned": ("key", lambda tx: tx.set("key", 4), False),
-    "counted": ("key", run("INCR key"), False),
-    "a ttl too early": ("key", run("EXPIRE key 60", "INCR key"), False),
-    "a ttl on a condition": ("key", run("INCR key", "EXPIRE key 60 XX"), False),
-    "an absent field": (Field("key", "other"), run("HSET key other 1"), False),
+    "counted": ("key", writer_of("INCR key"), False),
+    "a ttl too early": ("key", writer_of("EXPIRE key 60", "INCR key"), False),
+    "a ttl on a condition": ("key", writer_of("INCR key", "EXPIRE key 60 XX"), False),
+    "an absent field": (Field("key", "other"), writer_of("HSET key other 1"), False),
 }
-"""What a block reads and writes, and whether that may follow an expiry of the key."""
+"""Each entry: the item that is read, the write, and whether it may commit after the key has expired."""
 
 
-def create(data, item, life_ms=None):
+def create(data, item, ttl_ms=None):
     data.ask(*{str: "SET key 3", Field: "HSET key f 3", Member: "SADD key m"}[type(item)].split())
-    if life_ms:
-        data.ask("PEXPIRE", "key", life_ms)
+    if ttl_ms:
+        data.ask("PEXPIRE", "key", ttl_ms)
 
 
 @in_thread_or_task
@@ -62,9 +62,9 @@ async def test_a_key_that_expires_is_a_conflict_only_if_it_would_become_permanen
 
 
 @in_thread_or_task
-async def test_a_change_without_the_lock_stays_a_conflict(data):
-    for life_ms, change in ((None, "DEL key"), (600_000, "DEL key"), (900, "SET key 9 PX 60000")):
-        create(data, "key", life_ms)
+async def test_external_change_is_a_conflict_even_if_the_write_sets_a_ttl(data):
+    for ttl_ms, change in ((None, "DEL key"), (600_000, "DEL key"), (900, "SET key 9 PX 60000")):
+        create(data, "key", ttl_ms)
         with pytest.raises(TransactionConflict):
             async with data.block("key") as tx:
                 tx.set("key", tx["key"] or "expired already", ttl=60)
@@ -81,19 +81,21 @@ COMMANDS = """
 
 
 @pytest.mark.slow
-def test_no_key_becomes_permanent_unnoticed(valkey):
+def test_makes_permanent_detects_every_sequence_that_leaves_no_ttl(valkey):
     rng, permitted = Random(1), 0
     with redis.Redis(valkey.host, valkey.port) as client:
         client.set("source", 1)
         for _ in range(1500):
-            commands = [one.encode().split() for one in rng.choices(COMMANDS.split(","), k=rng.randint(1, 4))]
+            commands = [
+                text.encode().split() for text in rng.choices(COMMANDS.split(","), k=rng.randint(1, 4))
+            ]
             pipeline = client.pipeline(transaction=False).delete("K")
             for command in commands:
                 pipeline.execute_command(*command)
-            *replies, life = pipeline.pttl("K").execute(raise_on_error=False)
+            *replies, ttl_ms = pipeline.pttl("K").execute(raise_on_error=False)
             has_failed = any(isinstance(reply, Exception) for reply in replies)
             if not has_failed and not makes_permanent(b"K", map(tuple, commands)):
-                assert life != -1, commands
+                assert ttl_ms != -1, commands
                 permitted += 1
     assert permitted > 400
 
@@ -105,13 +107,13 @@ async def test_an_assigned_field_keeps_its_time_to_live(data):
     async with data.block() as tx:
         tx["other"] = tx[FIELD] = tx[Field("key", "permanent")] = tx[Field("key", "new")] = 2
         tx.run("HSET", "key", "g", 2)
-    kept, *others = data.ask("HTTL", "key", "FIELDS", 4, "f", "g", "permanent", "new")
-    assert (90 < kept <= 100, others) == (True, [-1] * 3)
+    field_ttl, *others = data.ask("HTTL", "key", "FIELDS", 4, "f", "g", "permanent", "new")
+    assert (90 < field_ttl <= 100, others) == (True, [-1] * 3)
     assert data.ask("HMGET", "key", "f", "permanent", "new") == [b"2"] * 3
 
 
 @in_thread_or_task
-async def test_a_field_can_be_assigned_without_the_rights_for_its_time_to_live(data):
+async def test_field_can_be_assigned_without_permission_for_field_ttl_commands(data):
     with as_acl_user(data, "~*", "&*", "+@all", "-hpexpiretime", "-hpexpireat"):
         data.ask("ACL", "LOG", "RESET")
         async with data.block() as tx:

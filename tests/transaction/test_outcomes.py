@@ -1,4 +1,4 @@
-"""Whether a commit has happened: only the script's status says so, or a refusal by the server itself."""
+"""Only the script's status, or an error from the server itself, proves whether a commit has happened."""
 
 import itertools
 import threading
@@ -28,55 +28,57 @@ from tests.support.transactions import (
 
 OOM = "-OOM command not allowed when used memory > 'maxmemory'."
 NOPERM = "-NOPERM No permissions to access a key"
-TIMEOUT, SILENCE = "-ERR Connection timed out", "-no answer within 300 ms"
+PROXY_TIMEOUT, NO_REPLY = "-ERR Connection timed out", "-no answer within 300 ms"
 
 
 @pytest.mark.parametrize(
-    ("answers", "written"),
+    ("replies", "written"),
     [
         (["DONE"], True),
-        ([TIMEOUT, SILENCE, "DONE"], True),
+        ([PROXY_TIMEOUT, NO_REPLY, "DONE"], True),
         ([NOPERM, "DONE"], True),
-        ([SILENCE, "LOST"], False),
-        ([TIMEOUT, "CHANGED 3"], False),
+        ([NO_REPLY, "LOST"], False),
+        ([PROXY_TIMEOUT, "CHANGED 3"], False),
         (["UNRECORDED FAILED 1 OOM"], False),
-        ([SILENCE, "UNRECORDED FAILED 1 OOM"], None),
-        ([SILENCE, "UNRECORDED LOST"], None),
+        ([NO_REPLY, "UNRECORDED FAILED 1 OOM"], None),
+        ([NO_REPLY, "UNRECORDED LOST"], None),
         ([OOM], None),
         ([OOM, OOM], False),
         ([NOPERM, NOPERM], False),
-        ([OOM] * 3, False),  # several callers of a batch have sent it at once
+        ([OOM] * 3, False),  # several callers of a batch have sent the commit concurrently
         (["-@user_script: 69: " + OOM] * 2, False),  # Redis 5 and 6
         (["-@user_script: 72: The user executing the script can't run this command"] * 2, False),
-        ([SILENCE, OOM], None),
-        ([TIMEOUT, NOPERM, NOPERM], None),
-        ([TIMEOUT] * 2, None),
+        ([NO_REPLY, OOM], None),
+        ([PROXY_TIMEOUT, NOPERM, NOPERM], None),
+        ([PROXY_TIMEOUT] * 2, None),
         (["-PROXYERR the backend is gone"] * 2, None),
         (["-LOADING Redis is loading the dataset in memory"] * 2, None),
     ],
 )
-def test_what_the_answers_prove(answers, written):
-    assert decide(answers) is written
+def test_commit_outcome_is_derived_from_the_sequence_of_replies(replies, written):
+    assert decide(replies) is written
 
 
-def test_a_lost_lock_proves_nothing_after_the_receipt_has_expired():
-    assert decide([SILENCE, "LOST"], 20 * 10**9) is None
-    assert decide([SILENCE, "DONE"], 20 * 10**9) is True
+def test_lost_status_leaves_the_outcome_unknown_after_the_receipt_expired():
+    assert decide([NO_REPLY, "LOST"], 20 * 10**9) is None
+    assert decide([NO_REPLY, "DONE"], 20 * 10**9) is True
 
 
-def decide(answers, age_ns=0):
-    """An answer is the status of the script, or a fault if it begins with a dash."""
+def decide(replies, age_ns=0):
+    """Return whether the commit was written, or None. A reply is a status, or a fault if it starts
+    with "-".
+    """
     copies = [
         SimpleNamespace(
             verdict=UNDECIDED if text[0] == "-" else GRANTED,
             outcomes=lambda text=text: [(0, text.removeprefix("-"))],
         )
-        for text in answers
+        for text in replies
     ]
     return {WRITTEN: True, NOT_WRITTEN: False, IN_DOUBT: None}[proven_state(copies, copies[-1], age_ns)]
 
 
-def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):
+def test_batch_is_written_once_despite_a_proxy_error(data, proxy):
     queue = TransactionQueue(data)
     data.ask("SET", "stock", 10)
     assert batch_outcomes(queue, sell) == [9]  # loads the script
@@ -88,7 +90,7 @@ def test_an_error_of_a_proxy_writes_a_batch_once(data, proxy):
 
 
 @in_thread_or_task
-async def test_an_error_of_a_proxy_does_not_lose_the_replies(data, proxy):
+async def test_command_results_survive_a_proxy_error(data, proxy):
     data.ask("RPUSH", "jobs", "first job", "second job")
     async with data.block() as tx:
         tx.run("LPOP", "jobs")
@@ -108,7 +110,7 @@ def fast_resends(monkeypatch):
 
 
 @pytest.mark.parametrize("holder_writes", [False, True])
-def test_an_unknown_outcome_concerns_those_who_have_written(data, proxy, fast_resends, holder_writes):
+def test_unknown_outcome_is_raised_only_to_callers_that_wrote(data, proxy, fast_resends, holder_writes):
     def holder(tx):
         for _ in range(100):
             proxy.replace_reply("ERR the backend is gone", containing=b"DONE")
@@ -132,7 +134,7 @@ async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, 
 
 
 @in_thread_or_task
-async def test_the_outcome_is_known_without_the_right_to_get_the_receipt(data, proxy):
+async def test_outcome_is_known_without_permission_to_get_the_receipt(data, proxy):
     async with data.block(lock=data.lock(url=data.server.url)) as tx:  # loads the script
         tx["key"] = 0
     with as_acl_user(data, "~*", "&*", "+@all", "-get", f"(~{NAME.replace(' ', '?')} +get)"):
@@ -143,8 +145,8 @@ async def test_the_outcome_is_known_without_the_right_to_get_the_receipt(data, p
 
 
 @pytest.mark.parametrize("lock_type", ["ReentrantLock"])
-def test_an_error_after_the_data_is_written_is_no_refusal(data):
-    """The script may not give the lock to the next holder."""
+def test_commit_succeeds_if_the_hand_off_fails_after_the_write(data):
+    """The script lacks the permission to hand the lock to the next waiter."""
     with as_acl_user(data, "~*", "&*", "+@all"):
         queue = TransactionQueue(data)
         with queue.first() as tx:
@@ -170,11 +172,11 @@ def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, ha
         with lock.transaction() as tx:
             tx["key"] = 1
             proxy.hold("up")
-            is_held_up.set()
+            is_delayed.set()
 
-    is_held_up = threading.Event()
+    is_delayed = threading.Event()
     committing = InBackground(commit)
-    assert is_held_up.wait(20)
+    assert is_delayed.wait(20)
     eventually(lambda: not lock.held or not has_lease)
     before = proxy.connections
     clock(11)

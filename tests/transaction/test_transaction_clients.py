@@ -1,4 +1,4 @@
-"""The keys of a transaction follow the client of its own lock, whichever client has used the server first."""
+"""A transaction checks its keys against its own lock's client, whichever client used the server first."""
 
 import pytest
 import redis
@@ -10,7 +10,7 @@ from redbolt._clients.key_names import KeyForm, check_data_key
 from tests.support.transactions import in_thread_or_task
 
 
-class Tenant(redis.Redis):
+class TenantClient(redis.Redis):
     """Puts the name of a tenant before the key of each command."""
 
     tenant = "shop:"
@@ -19,12 +19,12 @@ class Tenant(redis.Redis):
         return super().execute_command(command, self.tenant + key, *rest, **options)
 
 
-class OtherTenant(Tenant):
+class OtherTenantClient(TenantClient):
     tenant = "bank:"
 
 
 @pytest.fixture(autouse=True)
-def _no_engine_yet():
+def _close_engines():
     redbolt.close()
 
 
@@ -44,40 +44,42 @@ async def increment(data, lock, key):
 
 @pytest.mark.parametrize("plain_first", [True, False])
 @pytest.mark.parametrize(
-    ("settings", "key", "whole", "advice"),
+    ("settings", "key", "server_key", "message"),
     [
-        ({"kind": Tenant}, "stock", b"shop:stock", "puts 'shop:' before .* server: 'shop:stock'"),
+        ({"kind": TenantClient}, "stock", b"shop:stock", "puts 'shop:' before .* server: 'shop:stock'"),
         ({"encoding": "latin-1"}, "süß", b"s\xfc\xdf", r"in latin-1, .* b's\\xfc\\xdf'"),
-        ({"kind": Tenant, "encoding": "latin-1"}, "süß", b"shop:s\xfc\xdf", r"b'shop:s\\xfc\\xdf'"),
+        ({"kind": TenantClient, "encoding": "latin-1"}, "süß", b"shop:s\xfc\xdf", r"b'shop:s\\xfc\\xdf'"),
     ],
     ids=["prefix", "encoding", "both"],
 )
 @in_thread_or_task
-async def test_each_lock_follows_its_own_client(data, plain_first, settings, key, whole, advice):
+async def test_keys_are_checked_against_the_prefix_and_encoding_of_each_client(
+    data, plain_first, settings, key, server_key, message
+):
     if plain_first:
         lock_of(data)
-    odd, plain = lock_of(data, **settings), lock_of(data)
+    custom, plain = lock_of(data, **settings), lock_of(data)
     await increment(data, plain, key)
-    with pytest.raises(ValueError, match=advice):
-        await increment(data, odd, key)
-    await increment(data, odd, whole)
-    assert [data.ask("GET", key), data.ask("GET", whole)] == [b"1", b"1"]
+    with pytest.raises(ValueError, match=message):
+        await increment(data, custom, key)
+    await increment(data, custom, server_key)
+    assert [data.ask("GET", key), data.ask("GET", server_key)] == [b"1", b"1"]
 
 
 @in_thread_or_task
 async def test_keys_that_were_checked_for_another_client_are_checked_again(data):
-    plain, odd = lock_of(data, name="shop:lock"), lock_of(data, Tenant)
+    plain, custom = lock_of(data, name="shop:lock"), lock_of(data, TenantClient)
     for _ in range(2):
         async with data.block("stock", lock=plain):
             assert plain.lease.held
             with pytest.raises(ValueError, match="'shop:stock'"):
-                odd.transaction("stock")
+                custom.transaction("stock")
 
 
 @in_thread_or_task
 async def test_keys_that_are_only_written_are_checked(data):
     lock_of(data)
-    async with data.block(lock=lock_of(data, Tenant)) as tx:
+    async with data.block(lock=lock_of(data, TenantClient)) as tx:
         with pytest.raises(ValueError, match="'shop:stock'"):
             tx["stock"] = 1
         with pytest.raises(ValueError, match="'shop:orders'"):
@@ -89,10 +91,15 @@ async def test_keys_that_are_only_written_are_checked(data):
 @pytest.mark.parametrize("kind", [redbolt.Field, redbolt.Member])
 @in_thread_or_task
 async def test_fields_and_members_are_checked_against_the_encoding(data, kind):
-    odd = lock_of(data, Tenant, encoding="latin-1")
+    custom = lock_of(data, TenantClient, encoding="latin-1")
     with pytest.raises(ValueError, match=r"in latin-1, .* b's\\xfc\\xdf'"):
-        odd.transaction(kind("shop:all", "süß"))
-    for lock, name in ((odd, b"s\xfc\xdf"), (odd, "plain"), (odd, "€"), (lock_of(data, Tenant), "süß")):
+        custom.transaction(kind("shop:all", "süß"))
+    for lock, name in (
+        (custom, b"s\xfc\xdf"),
+        (custom, "plain"),
+        (custom, "€"),
+        (lock_of(data, TenantClient), "süß"),
+    ):
         async with data.block(lock=lock) as tx:
             tx[kind("shop:all", name)] = kind is redbolt.Member or 1
     stored = data.ask("HKEYS" if kind is redbolt.Field else "SMEMBERS", "shop:all")
@@ -110,7 +117,7 @@ async def test_the_keys_of_commands_are_checked_against_the_encoding(data):
     assert data.ask("MGET", b"gr\xf6\xdfe", "größe", "a") == [b"1", "größe".encode(), None]
 
 
-def test_a_key_has_to_end_as_its_client_ends_it():
+def test_key_must_include_the_suffix_that_the_client_adds():
     forms = [KeyForm(before=b"shop:", after=b":v2")]  # only a cluster client with a suffix gets a lock
     check_data_key(forms, "shop:stock:v2")
     with pytest.raises(ValueError, match=r"'shop:' before and ':v2' after .* server: 'shop:stock:v2'"):
@@ -121,15 +128,15 @@ def test_a_key_has_to_end_as_its_client_ends_it():
 @pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.Locker])
 def test_the_nodes_of_a_lock_are_those_of_its_own_client(kind, grace):
     name = ["name"] if kind is redbolt.Lock else []
-    odd = kind(Tenant("a", socket_timeout=3), *name, prefix="shop:", restart_grace=grace)
+    custom = kind(TenantClient("a", socket_timeout=3), *name, prefix="shop:", restart_grace=grace)
     plain = kind("redis://a", *name, restart_grace=grace)
     assert [(node.socket_timeout, node.restart_grace) for node in plain.nodes] == [(None, grace)]
     redbolt.Lock(plain.nodes[0], "other")
     with pytest.raises(ValueError, match="give the lock prefix='shop:'"):
-        redbolt.Lock(odd.nodes[0], "other")
+        redbolt.Lock(custom.nodes[0], "other")
 
 
-@pytest.mark.parametrize("kinds", [(Tenant, OtherTenant), (OtherTenant, Tenant)])
+@pytest.mark.parametrize("kinds", [(TenantClient, OtherTenantClient), (OtherTenantClient, TenantClient)])
 @in_thread_or_task
 async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
     both = module_of(data).MultiLock(*[lock_of(data, kind) for kind in kinds])
@@ -141,7 +148,7 @@ async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
 
 
 @in_thread_or_task
-async def test_only_a_client_that_decodes_is_warned_of_bytes(data, caplog):
+async def test_bytes_warning_is_logged_only_for_a_decoding_client(data, caplog):
     warn_once.cache_clear()
     decoding, plain = lock_of(data, name="b", decode_responses=True), lock_of(data, name="a")
     await increment(data, plain, "stock")
@@ -161,6 +168,6 @@ def test_idempotent_functions_of_two_tenants_have_their_own_results(engine_kind,
         redbolt.idempotent(
             kind(valkey.host, valkey.port), "charge:{order}", keep=60, prefix=kind.tenant, engine=engine_kind
         )(charge)
-        for kind in (Tenant, OtherTenant)
+        for kind in (TenantClient, OtherTenantClient)
     ]
     assert [shop(7), bank(7), shop(7), bank(7)] == [1, 2, 1, 2]

@@ -17,7 +17,7 @@ from tests.support.transactions import NAME, Block, GuardedData, in_thread_or_ta
 
 
 @in_thread_or_task
-async def test_it_reads_and_writes_with_the_lock(data: GuardedData) -> None:
+async def test_transaction_reads_under_the_lock_and_writes_at_exit(data: GuardedData) -> None:
     data.ask("SET", "stock", 5)
     async with data.block("stock", "absent") as tx:
         assert not data.is_free()
@@ -32,8 +32,8 @@ async def test_it_reads_and_writes_with_the_lock(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_it_takes_two_round_trips(data: GuardedData) -> None:
-    """The receipt of the first commit is the last thing that is set up."""
+async def test_transaction_takes_two_round_trips(data: GuardedData) -> None:
+    """Only the last run is counted, since the first commit still has to set up its receipt."""
     lock = data.lock()
     for _ in range(3):
         data.ask("CONFIG", "RESETSTAT")
@@ -58,7 +58,7 @@ async def test_an_exception_writes_nothing(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_a_block_that_only_reads(data: GuardedData) -> None:
+async def test_read_only_transaction_releases_the_lock(data: GuardedData) -> None:
     data.ask("SET", "key", "value")
     for _ in range(2):
         async with data.block("key") as tx:
@@ -70,7 +70,7 @@ async def test_a_block_that_only_reads(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_keys_and_values(data: GuardedData) -> None:
+async def test_transaction_accepts_each_supported_key_and_value_type(data: GuardedData) -> None:
     data.ask("MSET", "a", 1, "b", 2, "ü", 3)
     lock = data.lock()
     for keys in (
@@ -90,7 +90,7 @@ async def test_keys_and_values(data: GuardedData) -> None:
         "empty": b"",
         "view": bytearray(b"x"),
     }
-    for _ in range(2):  # with new keys, and with known ones
+    for _ in range(2):  # with new keys, then with cached keys
         async with data.block(values.keys(), lock=lock) as tx:
             for key, value in values.items():
                 tx[key] = value
@@ -102,8 +102,8 @@ async def test_keys_and_values(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_numbers_of_derived_classes(data: GuardedData) -> None:
-    """Their ``repr`` is no number: ``np.float64(1.5)``, ``<HTTPStatus.OK: 200>``."""
+async def test_int_and_float_subclasses_are_stored_as_plain_numbers(data: GuardedData) -> None:
+    """The ``repr`` of these values is not a number: ``np.float64(1.5)``, ``<HTTPStatus.OK: 200>``."""
     async with data.block() as tx:
         tx["float"] = numpy.float64(1.5)
         tx["int"] = HTTPStatus.OK
@@ -111,7 +111,7 @@ async def test_numbers_of_derived_classes(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_what_is_deleted(data: GuardedData) -> None:
+async def test_del_removes_a_key_unless_it_is_assigned_again(data: GuardedData) -> None:
     data.ask("MSET", "a", 1, "b", 2, "c", 3)
     data.ask("RPUSH", "list", 1)
     async with data.block("a", "b", "c") as tx:
@@ -121,14 +121,14 @@ async def test_what_is_deleted(data: GuardedData) -> None:
         del tx["b"]
         del tx["c"]
         tx["c"] = "new"
-        del tx["list"]  # of any type
+        del tx["list"]  # del works on any type
         del tx["absent"]
     assert data.ask("MGET", "a", "b", "c") == [None, None, b"new"]
     assert not data.ask("EXISTS", "list")
 
 
 @in_thread_or_task
-async def test_a_string_in_the_place_of_a_deleted_key_is_new(data: GuardedData) -> None:
+async def test_assignment_after_del_discards_the_old_type_and_ttl(data: GuardedData) -> None:
     """The delete counts, although an assignment follows: the type and the time to live are gone."""
     data.ask("SET", "text", "before", "EX", 100)
     data.ask("RPUSH", "list", 1)
@@ -167,8 +167,8 @@ async def test_an_assigned_string_keeps_its_time_to_live(data: GuardedData) -> N
 
 
 @in_thread_or_task
-async def test_replies_with_large_numbers(data: GuardedData) -> None:
-    """Those of a script are exact up to 2 ** 53 only."""
+async def test_large_integer_replies_are_exact(data: GuardedData) -> None:
+    """Lua numbers are exact only up to 2 ** 53."""
     large = 2**60
     data.ask("MSET", "up", large, "down", -large)
     data.ask("HSET", "hash", "field", large)
@@ -181,10 +181,10 @@ async def test_replies_with_large_numbers(data: GuardedData) -> None:
     assert tx.results == [large + 1, large + 3, -large - 1, -large - 3, large + 1]
 
 
-def test_a_server_whose_set_does_not_know_keepttl(valkey: LocalNode) -> None:
-    """Redis 5 has neither that nor setresp."""
+def test_assignment_keeps_the_ttl_on_a_server_without_keepttl(valkey: LocalNode) -> None:
+    """Redis 5 has neither KEEPTTL nor setresp."""
 
-    def old(script):
+    def as_on_redis_5(script):
         return script.replace(b"'KEEPTTL'", b"'UNKNOWN'").replace(b"redis.setresp", b"nil")
 
     for with_commands in (False, True):
@@ -196,14 +196,14 @@ def test_a_server_whose_set_does_not_know_keepttl(valkey: LocalNode) -> None:
         changes.assign(b"b", b"2")
         if with_commands:
             changes.run((b"INCR", b"c"))
-        run_commit_script(valkey, changes, edit=old)
+        run_commit_script(valkey, changes, edit=as_on_redis_5)
         assert raw(valkey, "MGET", "a", "b") == [b"1", b"2"]
         assert 90 < raw(valkey, "TTL", "a") <= 100
         assert raw(valkey, "TTL", "b") == -1
 
 
 @in_thread_or_task
-async def test_commands_and_their_replies(data: GuardedData) -> None:
+async def test_queued_commands_run_in_order_and_return_their_results(data: GuardedData) -> None:
     data.ask("SET", "a", 1)
     async with data.block("a") as tx:
         tx["a"] = 5
@@ -225,7 +225,7 @@ async def test_commands_and_their_replies(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_the_lock_can_be_extended_inside(data: GuardedData) -> None:
+async def test_lock_can_be_extended_but_not_released_inside_a_transaction(data: GuardedData) -> None:
     lock = data.lock()
     async with data.block("key", lock=lock) as tx:
         assert lock.held
@@ -245,13 +245,13 @@ async def test_the_lock_can_be_extended_inside(data: GuardedData) -> None:
     assert data.is_free()
 
 
-def test_a_redlock_has_none(engine_kind: str, valkeys: LocalNodes) -> None:
+def test_redlock_transaction_raises_type_error(engine_kind: str, valkeys: LocalNodes) -> None:
     lock = redbolt.RedLock([node.url for node in valkeys], "name", 10, engine=engine_kind)
     with pytest.raises(TypeError, match="has no transactions: the data is on one of its independent servers"):
         lock.transaction("key")
 
 
-def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
+def test_transactions_work_on_each_server_type(engine_kind: str, node: LocalNode) -> None:
     data = GuardedData("threads", engine_kind, node)
     for lock_type in ("Lock", "ReentrantLock"):
         data.lock_type = lock_type
@@ -268,7 +268,7 @@ def test_other_kinds_of_servers(engine_kind: str, node: LocalNode) -> None:
 
 
 @in_thread_or_task
-async def test_a_reentrant_lock_can_be_acquired_again_inside(data: GuardedData) -> None:
+async def test_reentrant_lock_can_be_reentered_inside_a_transaction(data: GuardedData) -> None:
     if data.lock_type == "Lock":
         pytest.skip("re-entry inside a transaction does not apply to Lock, which is not reentrant")
     lock = data.lock()
@@ -281,7 +281,7 @@ async def test_a_reentrant_lock_can_be_acquired_again_inside(data: GuardedData) 
 
 
 @in_thread_or_task
-async def test_a_fence_comes_with_the_data(data: GuardedData) -> None:
+async def test_each_transaction_gets_a_higher_fence(data: GuardedData) -> None:
     if data.lock_type != "Lock":
         pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     lock, seen = data.lock(fence=True), []

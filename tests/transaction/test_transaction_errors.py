@@ -14,11 +14,11 @@ from tests.support.clients import eventually, raw
 from tests.support.deployments import command_calls
 from tests.support.transactions import NAME, GuardedData, as_acl_user, in_thread_or_task
 
-MOST = 200_000
+MAX_BYTES = 200_000
 
 
 @in_thread_or_task
-async def test_other_types_than_strings(data: GuardedData) -> None:
+async def test_reading_or_assigning_a_non_string_key_raises_wrongtype(data: GuardedData) -> None:
     data.ask("RPUSH", "list", 1)
     with pytest.raises(TransactionError, match=r"cannot read 'list': WRONGTYPE"):
         async with data.block("key", "list"):
@@ -36,7 +36,7 @@ async def test_other_types_than_strings(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_a_later_command_that_fails_undoes_all(data: GuardedData) -> None:
+async def test_failing_command_rolls_back_all_earlier_writes(data: GuardedData) -> None:
     data.ask("SET", "text", "before", "EX", 100)
     data.ask("HSET", "hash", "field", 1)
     data.ask("RPUSH", "list", 1, 2, 3)
@@ -67,14 +67,14 @@ async def test_a_later_command_that_fails_undoes_all(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_commands_that_cannot_be_part(data: GuardedData) -> None:
+async def test_unsupported_commands_are_rejected(data: GuardedData) -> None:
     async with data.block() as tx:
-        for words in (("EVAL", "return 1", 0), ("BLPOP", "x", 1), ("flushall",), ("MULTI",), ("",)):
+        for command in (("EVAL", "return 1", 0), ("BLPOP", "x", 1), ("flushall",), ("MULTI",), ("",)):
             with pytest.raises(ValueError, match="cannot be part of a transaction: it is not a data command"):
-                tx.run(*words)
-        for words in (("ZUNION", 1, "x"), ("XREAD", "STREAMS", "x", 0)):
+                tx.run(*command)
+        for command in (("ZUNION", 1, "x"), ("XREAD", "STREAMS", "x", 0)):
             with pytest.raises(ValueError, match="its keys are not at fixed positions"):
-                tx.run(*words)
+                tx.run(*command)
         with pytest.raises(ValueError, match="needs a key"):
             tx.run("GET")
         with pytest.raises(ValueError, match="at most 1000 words"):
@@ -91,7 +91,7 @@ async def test_commands_that_cannot_be_part(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_wrong_arguments(data: GuardedData) -> None:
+async def test_invalid_keys_values_and_options_are_rejected(data: GuardedData) -> None:
     lock = data.lock()
     wrong: list[tuple[Any, type[Exception], str]] = [
         ((1,), TypeError, "a key must be str or bytes, not int"),
@@ -130,24 +130,24 @@ async def test_wrong_arguments(data: GuardedData) -> None:
     assert data.ask("DBSIZE") <= 1
 
 
-def too_long(tx: Any) -> None:
-    tx["big"] = "z" * (MOST - 2)
+def write_too_many_bytes(tx: Any) -> None:
+    tx["big"] = "z" * (MAX_BYTES - 2)
 
 
-def too_many(tx: Any) -> None:
+def write_too_many_keys(tx: Any) -> None:
     for i in range(1001):
         tx[f"key {i}"] = 1
 
 
-def too_many_commands(tx: Any) -> None:
+def run_too_many_commands(tx: Any) -> None:
     for _ in range(20_000):
         tx.run("APPEND", "big", "z")
 
 
 @pytest.mark.slow
 @in_thread_or_task
-async def test_the_limits(data: GuardedData) -> None:
-    """As much as is permitted is written and read; nothing of more."""
+async def test_size_limits_for_reads_and_writes_are_enforced(data: GuardedData) -> None:
+    """Data up to the limits is read and written. Beyond the limits, nothing is."""
     keys = [f"{i:0>150}" for i in range(1000)]
     lock = data.lock()
     for value in ("x" * 50, "y" * 50):
@@ -157,26 +157,26 @@ async def test_the_limits(data: GuardedData) -> None:
         assert data.ask("MGET", keys[0], keys[-1]) == [value.encode()] * 2
     assert data.ask("DBSIZE") <= 1001
     async with data.block(lock=lock) as tx:
-        tx["big"] = "x" * (MOST - 3)
+        tx["big"] = "x" * (MAX_BYTES - 3)
     async with data.block("big", lock=lock) as tx:
-        assert len(tx["big"]) == MOST - 3
+        assert len(tx["big"]) == MAX_BYTES - 3
         for _ in range(3):
-            tx["big"] = "y" * (MOST - 3)  # counts once
+            tx["big"] = "y" * (MAX_BYTES - 3)  # repeated assignments count once
     assert data.ask("GETRANGE", "big", 0, 0) == b"y"
 
-    cases: list[Callable[[Any], None]] = [too_long, too_many, too_many_commands]
+    cases: list[Callable[[Any], None]] = [write_too_many_bytes, write_too_many_keys, run_too_many_commands]
     for case in cases:
         with pytest.raises(ValueError, match=r"at most 1,000 keys and 200,000 bytes.*nothing was written"):
             async with data.block(lock=lock) as tx:
                 case(tx)
         assert data.is_free()
         assert data.ask("GETRANGE", "big", 0, 0) == b"y"
-    data.ask("SET", "big", "x" * MOST)
-    data.ask("SETRANGE", "huge", 2_000_000, "x")  # more than a client reads of any reply
+    data.ask("SET", "big", "x" * MAX_BYTES)
+    data.ask("SETRANGE", "huge", 2_000_000, "x")  # exceeds the client's maximum reply size
     for names in (["big"], ["huge"], [f"half {i}" for i in range(30)]):
         for name in names:
             if name != "huge":
-                data.ask("SET", name, "x" * (MOST if name == "big" else 9000))
+                data.ask("SET", name, "x" * (MAX_BYTES if name == "big" else 9000))
         with pytest.raises(ValueError, match=r"a transaction reads at most 200,000 bytes"):
             async with data.block(names, lock=lock):
                 raise AssertionError("the block does not begin")
@@ -188,8 +188,8 @@ async def test_the_limits(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_replies_that_are_too_long(data: GuardedData) -> None:
-    """The commands are done, and the error says so at once."""
+async def test_oversized_replies_raise_although_the_data_is_written(data: GuardedData) -> None:
+    """The commands have been executed, and the error says so without delay."""
     data.ask("SETRANGE", "huge", 2_000_000, "x")
     lock, before = data.lock(), time.monotonic()
     with pytest.raises(
@@ -209,7 +209,7 @@ async def test_replies_that_are_too_long(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_a_fence_that_the_server_cannot_count(data: GuardedData) -> None:
+async def test_transaction_raises_if_the_fence_key_has_the_wrong_type(data: GuardedData) -> None:
     if data.lock_type != "Lock":
         pytest.skip("a transaction with fence=True applies only to Lock, not to ReentrantLock")
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
@@ -222,7 +222,7 @@ async def test_a_fence_that_the_server_cannot_count(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_no_memory(data: GuardedData) -> None:
+async def test_out_of_memory_server_refuses_writes_but_allows_deletes(data: GuardedData) -> None:
     data.ask("SET", "key", "before")
     data.ask("CONFIG", "SET", "maxmemory-policy", "noeviction")
     lock = data.lock()
@@ -248,7 +248,7 @@ async def test_no_memory(data: GuardedData) -> None:
     assert data.ask("EXISTS", "key") == 0
 
 
-RIGHTS: dict[str, tuple[list[str], str]] = {
+PERMISSION_CASES: dict[str, tuple[list[str], str]] = {
     "may not write the data": (["~*guard*", "%R~key", "&*", "+@all"], "NOPERM|ACL"),
     "may not see the data": (["~*guard*", "&*", "+@all"], "NOPERM|ACL"),
     "may not delete": (["~*", "&*", "+@all", "-del"], "'?del'?|NOPERM"),
@@ -257,19 +257,21 @@ RIGHTS: dict[str, tuple[list[str], str]] = {
 }
 
 
-@pytest.mark.parametrize("rights", RIGHTS)
-def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: LocalNode, rights: str) -> None:
-    rules, text = RIGHTS[rights]
+@pytest.mark.parametrize("case", PERMISSION_CASES)
+def test_missing_permission_writes_nothing_and_releases_the_lock(
+    api: str, engine_kind: str, lock_type: str, valkey: LocalNode, case: str
+) -> None:
+    rules, text = PERMISSION_CASES[case]
 
     @in_thread_or_task
     async def use(data: GuardedData) -> None:
         lock = data.lock("guard", blocking_timeout=5)
         with pytest.raises(LockError, match=text) as caught:
-            async with data.block(*(["key"] if "see" in rights else []), lock=lock) as tx:
+            async with data.block(*(["key"] if "see" in case else []), lock=lock) as tx:
                 tx["key"] = "after"
-                if "delete" in rights:
+                if "delete" in case:
                     del tx["other"]
-                if "append" in rights or "restore" in rights:
+                if "append" in case or "restore" in case:
                     tx.run("HSET", "hash", "field", 1)
                     tx.run("APPEND", "key", 1)
         assert isinstance(caught.value, SetupError | TransactionError), caught.value
@@ -288,7 +290,7 @@ def test_missing_rights(api: str, engine_kind: str, lock_type: str, valkey: Loca
 
 
 @in_thread_or_task
-async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: GuardedData) -> None:
+async def test_error_names_the_permissions_that_hincrby_needs(data: GuardedData) -> None:
     data.ask("HSET", "sold", "chairs", 1)
     with as_acl_user(data, "~*", "&*", "+@all", "-hget", "-dump"):
         with pytest.raises(SetupError, match="HINCRBY beside other writes needs HGET and HSET"):
@@ -298,11 +300,11 @@ async def test_the_error_names_the_rights_that_a_counter_in_a_hash_needs(data: G
     assert (data.ask("GET", "key"), data.ask("HGET", "sold", "chairs")) == (None, b"1")
 
 
-# ---- what a script cannot undo or pass on ----
+# ---- effects that a script cannot undo, and replies that it cannot return ----
 
 
 @pytest.mark.parametrize("end_ms", [2**63 - 1, 2**63 - 500, 10**17 + 10**13, 253_402_300_799_000])
-def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node: LocalNode, end_ms) -> None:
+def test_rollback_restores_a_very_distant_expiry_time(engine_kind: str, node: LocalNode, end_ms) -> None:
     data = GuardedData("threads", engine_kind, node)
     data.ask("MSET", "log", "first", "name", "no number")
     data.ask("PEXPIREAT", "log", end_ms)
@@ -314,7 +316,7 @@ def test_a_key_that_practically_never_expires_is_restored(engine_kind: str, node
 
 
 @in_thread_or_task
-async def test_what_cannot_be_undone_waits_for_the_commands_behind_it(data: GuardedData) -> None:
+async def test_irreversible_command_is_not_run_if_a_later_command_fails(data: GuardedData) -> None:
     data.ask("MSET", "key", 1, "name", "no number")
     data.ask("CONFIG", "RESETSTAT")
     for command in (("SPUBLISH", "channel", 1), ("copy", "key", "copy", "db", 1)):
@@ -351,7 +353,7 @@ async def test_wide_bit_fields_are_exact(data: GuardedData) -> None:
 
 
 @in_thread_or_task
-async def test_another_number_that_is_rounded_is_not_passed_on(data: GuardedData) -> None:
+async def test_reply_that_lua_would_round_raises_an_error(data: GuardedData) -> None:
     data.ask("SET", "key", 1, "PXAT", 2**63 - 1)
     with pytest.raises(ReleaseUnconfirmed, match=r"was written, but .* PEXPIRETIME is above 2\^53"):
         async with data.block() as tx:

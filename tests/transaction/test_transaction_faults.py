@@ -22,17 +22,19 @@ from tests.support.transactions import (
     wait_until_lock_free,
 )
 
-SOON = 0.15 * SLACK
-"""Time limit per node in seconds, for tests that wait until it has passed."""
+NODE_TIMEOUT = 0.15 * SLACK
+"""The node timeout in seconds, for tests that wait until it has elapsed."""
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
 @in_thread_or_task
-async def test_a_lost_reply_to_the_commit(data: GuardedData, proxy: FaultProxy, then: Any) -> None:
+async def test_commit_is_applied_once_if_its_reply_is_lost(
+    data: GuardedData, proxy: FaultProxy, then: Any
+) -> None:
     """The server has written. The commit is sent again, and is not executed again."""
-    lock = data.lock(node_timeout=SOON)
+    lock = data.lock(node_timeout=NODE_TIMEOUT)
     async with data.block("key", lock=lock) as tx:  # loads the script
         tx["key"] = 0
     async with data.block("key", lock=lock) as tx:
@@ -58,8 +60,8 @@ async def test_a_lost_reply_to_the_commit(data: GuardedData, proxy: FaultProxy, 
 @pytest.mark.timing
 @pytest.mark.slow
 @in_thread_or_task
-async def test_a_commit_that_does_not_arrive(data: GuardedData, proxy: FaultProxy) -> None:
-    lock = data.lock(node_timeout=SOON)
+async def test_dropped_commit_is_retried_on_a_new_connection(data: GuardedData, proxy: FaultProxy) -> None:
+    lock = data.lock(node_timeout=NODE_TIMEOUT)
     for _ in range(2):
         async with data.block("key", lock=lock) as tx:
             tx["key"] = "before"
@@ -67,10 +69,10 @@ async def test_a_commit_that_does_not_arrive(data: GuardedData, proxy: FaultProx
         tx["key"] = "after"
         proxy.blackhole("up")
         before = proxy.connections
-        healing = InBackground(
+        restoring = InBackground(
             lambda: eventually(lambda: proxy.connections > before) and proxy.clear_faults()
         )
-    healing.result()
+    restoring.result()
     assert data.ask("GET", "key") == b"after"
     assert data.is_free()
 
@@ -78,8 +80,10 @@ async def test_a_commit_that_does_not_arrive(data: GuardedData, proxy: FaultProx
 @pytest.mark.timing
 @pytest.mark.slow
 @in_thread_or_task
-async def test_a_lost_reply_to_the_acquire(data: GuardedData, proxy: FaultProxy) -> None:
-    lock = data.lock(node_timeout=SOON)
+async def test_transaction_succeeds_if_the_acquire_reply_is_lost(
+    data: GuardedData, proxy: FaultProxy
+) -> None:
+    lock = data.lock(node_timeout=NODE_TIMEOUT)
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "x"
     for then in ("reset", "silence"):
@@ -92,8 +96,10 @@ async def test_a_lost_reply_to_the_acquire(data: GuardedData, proxy: FaultProxy)
 
 @pytest.mark.timing
 @in_thread_or_task
-async def test_a_server_that_is_down(data: GuardedData, proxy: FaultProxy) -> None:
-    lock = data.lock(node_timeout=SOON, blocking_timeout=SOON)
+async def test_transaction_raises_nodes_unavailable_while_the_server_is_down(
+    data: GuardedData, proxy: FaultProxy
+) -> None:
+    lock = data.lock(node_timeout=NODE_TIMEOUT, blocking_timeout=NODE_TIMEOUT)
     async with data.block("key", lock=lock) as tx:
         tx["key"] = "before"
     proxy.refuse()
@@ -102,21 +108,21 @@ async def test_a_server_that_is_down(data: GuardedData, proxy: FaultProxy) -> No
         async with data.block("key", lock=lock):
             raise AssertionError("the block does not begin")
     proxy.clear_faults()
-    lock = data.lock(node_timeout=SOON, blocking_timeout=5)
+    lock = data.lock(node_timeout=NODE_TIMEOUT, blocking_timeout=5)
     async with data.block("key", lock=lock) as tx:
         assert tx["key"] == b"before"
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_a_server_that_does_not_come_back(
+def test_commit_raises_release_unconfirmed_if_the_server_stays_down(
     data: GuardedData, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_TIMEOUT_NS", int(2 * SOON * 1e9))
+    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_TIMEOUT_NS", int(2 * NODE_TIMEOUT * 1e9))
 
     @in_thread_or_task
     async def use(data: GuardedData) -> None:
-        lock = data.lock(node_timeout=SOON)
+        lock = data.lock(node_timeout=NODE_TIMEOUT)
         for commands in (False, True):
             with pytest.raises(ReleaseUnconfirmed, match="was written is not known"):
                 async with data.block("key", lock=lock) as tx:
@@ -134,7 +140,7 @@ def test_a_server_that_does_not_come_back(
 
 
 @in_thread_or_task
-async def test_a_server_that_was_restarted(data: GuardedData) -> None:
+async def test_commit_raises_lock_lost_after_a_server_restart(data: GuardedData) -> None:
     lock = data.lock()
     with pytest.raises(LockLost, match="nothing was written"):
         async with data.block("key", lock=lock) as tx:
@@ -150,8 +156,10 @@ async def test_a_server_that_was_restarted(data: GuardedData) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("then", ["reset", "silence"])
-def test_lost_replies_while_others_wait(data: GuardedData, proxy: FaultProxy, then: Any) -> None:
-    data.limit = SOON
+def test_queued_transactions_are_applied_once_despite_lost_replies(
+    data: GuardedData, proxy: FaultProxy, then: Any
+) -> None:
+    data.limit = NODE_TIMEOUT
     queue = TransactionQueue(data)
 
     def add(tx: Any) -> None:
@@ -171,7 +179,7 @@ def test_lost_replies_while_others_wait(data: GuardedData, proxy: FaultProxy, th
     queue.close()
 
 
-def test_a_late_duplicate_changes_nothing(valkey: LocalNode) -> None:
+def test_delayed_duplicate_of_a_commit_changes_nothing(valkey: LocalNode) -> None:
     def commit(number, value):
         changes = Changes()
         changes.assign(b"key", value)
@@ -179,9 +187,9 @@ def test_a_late_duplicate_changes_nothing(valkey: LocalNode) -> None:
 
     raw(valkey, "SET", NAME, "token", "PX", 50_000)
     assert commit(1, b"refused") == b"CHANGED 3"
-    assert raw(valkey, "PTTL", "receipt") > 40_000  # for as long as the lock
+    assert raw(valkey, "PTTL", "receipt") > 40_000  # the receipt lasts as long as the lock
     raw(valkey, "SET", "key", "read")
-    assert commit(1, b"refused") == b"CHANGED 3"  # its caller was told so
+    assert commit(1, b"refused") == b"CHANGED 3"  # the duplicate gets the original result
     assert commit(2, b"written") == b"DONE"
     assert not raw(valkey, "EXISTS", NAME)
     raw(valkey, "SET", NAME, "another")

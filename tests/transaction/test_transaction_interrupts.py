@@ -1,5 +1,5 @@
-"""A KeyboardInterrupt at each place of a transaction: all is written or nothing, the lock is free, and the
-transactions that wait get their turn.
+"""A KeyboardInterrupt at any instruction of a transaction: it writes everything or nothing, the lock is
+released, and waiting transactions proceed.
 
 Cancelled tasks are in `tests.support.cancels`.
 """
@@ -23,8 +23,8 @@ from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 from tests.support.transactions import GuardedData, wait_until_lock_free
 
-MOST = int(os.environ.get("REDBOLT_INTERRUPTS", "60"))
-LAST = 5
+MAX_SAMPLES = int(os.environ.get("REDBOLT_INTERRUPTS", "60"))
+TAIL_LENGTH = 5
 OPTIONS: dict[str, dict[str, Any]] = {
     "fixed": {},
     "renewed": {"timeout": None},
@@ -35,7 +35,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 @pytest.fixture(params=OPTIONS)
 def options(request: pytest.FixtureRequest, valkey: LocalNode) -> Iterator[dict[str, Any]]:
-    """Leases that are committed in different ways, in turn, and an observer, who still gets events behind."""
+    """Lock options for each commit path. With "observed", check that events still arrive afterwards."""
     if request.param != "observed":
         yield OPTIONS[request.param]
         return
@@ -55,27 +55,27 @@ def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> GuardedData:
     return GuardedData("threads", engine_kind, valkey, lock_type)
 
 
-def places(call: Callable[[], object], most: int = 40) -> list[Instruction]:
-    """The places outside of the pure engine that a call reaches, and some inside."""
+def interrupt_points(call: Callable[[], object], engine_samples: int = 40) -> list[Instruction]:
+    """Return a sample of the instructions that a call executes, mostly outside the pure engine."""
     for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
-        with Interrupt() as nowhere:
+        with Interrupt() as tracer:
             call()
-    outside = [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
-    inside = [place for place in nowhere.seen if "_pure" in place[0].co_filename]
+    outside = [point for point in tracer.seen if "_pure" not in point[0].co_filename]
+    inside = [point for point in tracer.seen if "_pure" in point[0].co_filename]
     assert len(outside) > 20
-    exits = [place for place in outside if place[0].co_name == "__exit__"][:1]
-    return exits + some_of(outside) + inside[:: max(1, len(inside) // most)]
+    exits = [point for point in outside if point[0].co_name == "__exit__"][:1]
+    return exits + sample_points(outside) + inside[:: max(1, len(inside) // engine_samples)]
 
 
-def some_of(places: list[Instruction]) -> list[Instruction]:
-    """At most `MOST` random places, since each takes some milliseconds, and the last ones, which follow the
-    commit.
+def sample_points(points: list[Instruction]) -> list[Instruction]:
+    """Return at most `MAX_SAMPLES` random points, since each takes milliseconds, plus those after
+    the commit.
     """
-    others = places[:-LAST]
-    return random.sample(others, min(MOST, len(others))) + places[-LAST:]
+    others = points[:-TAIL_LENGTH]
+    return random.sample(others, min(MAX_SAMPLES, len(others))) + points[-TAIL_LENGTH:]
 
 
-def whole(data: GuardedData, key: str) -> bool:
+def was_written(data: GuardedData, key: str) -> bool:
     """Whether both keys were written; fails if only one was."""
     values = raw(data.server, "MGET", f"{key} a", f"{key} b")
     assert values in ([None, None], [b"1", b"1"]), values
@@ -83,40 +83,44 @@ def whole(data: GuardedData, key: str) -> bool:
 
 
 @pytest.mark.slow
-def test_an_interrupt_at_each_place(threads: GuardedData, options: dict[str, Any]) -> None:
+def test_interrupt_at_any_instruction_is_atomic_and_releases_the_lock(
+    threads: GuardedData, options: dict[str, Any]
+) -> None:
     def use(name: str) -> None:
         with threads.lock(name, **options).transaction(f"{name} a") as tx:
             tx[f"{name} a"] = tx[f"{name} b"] = 1
 
     written = 0
-    for number, at in enumerate(places(lambda: use("first"))):
+    for number, at in enumerate(interrupt_points(lambda: use("first"))):
         name = f"name {number}"
         stopped = run_with_interrupt(at, lambda name=name: use(name))  # type: ignore[misc]
         wait_until_lock_free(threads.server, name)
-        written += whole(threads, name)
-        assert stopped or whole(threads, name), at
+        written += was_written(threads, name)
+        assert stopped or was_written(threads, name), at
         with threads.lock(name, **options).transaction(blocking_timeout=5):
-            pass  # the turn is free, too
+            pass  # the local queue is not blocked either
     assert written > 0
 
 
-def data_of(name: str) -> str:
+def data_key(name: str) -> str:
     """The key that a lock guards."""
     return f"{name}'s data"
 
 
-def places_once(use: Callable[[], None]) -> list[Instruction]:
-    """Run ``use`` once, and return the places where it can be interrupted."""
-    with Interrupt() as nowhere:
+def trace_points(use: Callable[[], None]) -> list[Instruction]:
+    """Run ``use`` once, and return the instructions at which it can be interrupted."""
+    with Interrupt() as tracer:
         use()
-    return [place for place in nowhere.seen if "_pure" not in place[0].co_filename]
+    return [point for point in tracer.seen if "_pure" not in point[0].co_filename]
 
 
 @pytest.mark.slow
-def test_an_interrupt_between_others(threads: GuardedData, options: dict[str, Any]) -> None:
+def test_interrupted_transaction_does_not_block_other_waiters(
+    threads: GuardedData, options: dict[str, Any]
+) -> None:
     """One transaction is ahead of the interrupted one, and two are behind it."""
 
-    def together(name: str, call: Callable[[Callable[[], None]], object]) -> list[InBackground[None]]:
+    def run_in_queue(name: str, call: Callable[[Callable[[], None]], object]) -> list[InBackground[None]]:
         inside, over = threading.Event(), threading.Event()
         first = threads.lock(name, **options)
         ours = threads.lock(name, **options)
@@ -126,53 +130,53 @@ def test_an_interrupt_between_others(threads: GuardedData, options: dict[str, An
                 tx[key] = int(tx[key] or 0) + 1
 
         def ahead() -> None:
-            with first.transaction(data_of(name)) as tx:
+            with first.transaction(data_key(name)) as tx:
                 inside.set()
-                line = first._wait_queue
-                eventually(lambda: len(line.waiters) >= 3 or over.is_set(), 20)
-                tx[data_of(name)] = int(tx[data_of(name)] or 0) + 1
+                queue = first._wait_queue
+                eventually(lambda: len(queue.waiters) >= 3 or over.is_set(), 20)
+                tx[data_key(name)] = int(tx[data_key(name)] or 0) + 1
 
         def behind() -> None:
             inside.wait()
-            line = first._wait_queue
-            eventually(lambda: line.waiters or over.is_set(), 20)
-            add(threads.lock(name, **options), data_of(name))
+            queue = first._wait_queue
+            eventually(lambda: queue.waiters or over.is_set(), 20)
+            add(threads.lock(name, **options), data_key(name))
 
         others = [InBackground(ahead)]
         inside.wait()
         others += [InBackground(behind) for _ in range(2)]
         try:
-            call(lambda: add(ours, data_of(name)))
+            call(lambda: add(ours, data_key(name)))
         finally:
             over.set()
         return others
 
-    def all_places(name: str) -> list[Instruction]:
+    def collect_points(name: str) -> list[Instruction]:
         seen: list[Instruction] = []
 
         def traced(use: Callable[[], None]) -> None:
-            seen.extend(places_once(use))
+            seen.extend(trace_points(use))
 
-        for other in together(name, traced):
+        for other in run_in_queue(name, traced):
             other.result()
         return seen
 
-    all_places("zero")
+    collect_points("zero")
     stops = 0
-    for number, at in enumerate(some_of(list({*all_places("first"), *all_places("second")}))):
+    for number, at in enumerate(sample_points(list({*collect_points("first"), *collect_points("second")}))):
         name = f"name {number}"
         stopped = False
 
-        def strike(use: Callable[[], None], at: Instruction = at) -> None:
+        def interrupt(use: Callable[[], None], at: Instruction = at) -> None:
             nonlocal stopped
             stopped = run_with_interrupt(at, use)
 
-        for other in together(name, strike):
+        for other in run_in_queue(name, interrupt):
             try:
                 other.result()
             except TimeoutError:
                 raise AssertionError(f"another transaction hangs after an interrupt at {at}") from None
-        count = int(raw(threads.server, "GET", data_of(name)))
+        count = int(raw(threads.server, "GET", data_key(name)))
         assert count == 4 or (stopped and count == 3), (at, count)
         wait_until_lock_free(threads.server, name)
         with threads.lock(name, **options).transaction(blocking_timeout=5):
@@ -183,8 +187,8 @@ def test_an_interrupt_between_others(threads: GuardedData, options: dict[str, An
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead", ["update", "block"])
-def test_an_interrupt_in_an_update_that_follows(threads, ahead):
-    """An update ahead of it runs its function; a block hands it the lock."""
+def test_interrupted_waiting_update_leaves_the_queue_and_frees_the_lock(threads, ahead):
+    """The caller ahead is either an update, which runs the function, or a block, which hands off the lock."""
 
     def add(tx):
         tx["n"] = int(tx["n"] or 0) + 1
@@ -217,13 +221,13 @@ def test_an_interrupt_in_an_update_that_follows(threads, ahead):
     seen = set()
 
     def trace(use):
-        with Interrupt() as nowhere:
+        with Interrupt() as tracer:
             use()
-        seen.update(place for place in nowhere.seen if "_pure" not in place[0].co_filename)
+        seen.update(point for point in tracer.seen if "_pure" not in point[0].co_filename)
 
     follow("first", trace)
     follow("second", trace)
-    assert any(place[0].co_qualname == "WaitLoop.wait" for place in seen)
+    assert any(point[0].co_qualname == "WaitLoop.wait" for point in seen)
     assert sum(
-        follow(f"name {n}", partial(run_with_interrupt, at)) for n, at in enumerate(some_of(list(seen)))
+        follow(f"name {n}", partial(run_with_interrupt, at)) for n, at in enumerate(sample_points(list(seen)))
     )

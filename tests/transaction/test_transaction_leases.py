@@ -30,8 +30,10 @@ from tests.support.transactions import (
 @pytest.mark.parametrize(
     "options", [{"blocking": False}, {"blocking_timeout": 0}, {"blocking_timeout": 0.02}]
 )
-def test_no_time_to_wait(data: GuardedData, options: dict[str, Any]) -> None:
-    """For arguments of the transaction and of the lock, behind a transaction and behind another client."""
+def test_transaction_raises_lock_timeout_if_the_lock_stays_held(
+    data: GuardedData, options: dict[str, Any]
+) -> None:
+    """The options go to the transaction or to the lock. The holder is a transaction or another client."""
     queue = TransactionQueue(data)
 
     @in_thread_or_task
@@ -59,8 +61,8 @@ def test_no_time_to_wait(data: GuardedData, options: dict[str, Any]) -> None:
     queue.close()
 
 
-def test_it_waits_for_another_process(data: GuardedData) -> None:
-    """The first one that waits gets a message from the server, and the others follow it."""
+def test_transactions_wait_for_a_holder_in_another_process(data: GuardedData) -> None:
+    """The server notifies the first waiter, and the other waiters follow it."""
     data.ask(*(["SET", NAME, "other"] if data.lock_type == "Lock" else ["HSET", NAME, "other:1", 1]))
     data.ask("PEXPIRE", NAME, 60_000)
     queue = TransactionQueue(data)
@@ -75,8 +77,8 @@ def test_it_waits_for_another_process(data: GuardedData) -> None:
     adding += [queue.add(add) for _ in range(3)]
     data.ask("DEL", NAME)
     data.ask("PUBLISH", f"redisson_lock__channel:{{{NAME}}}", 0)
-    for one in adding:
-        one.result()
+    for caller in adding:
+        caller.result()
     assert data.ask("GET", "number") == b"4"
     queue.close()
 
@@ -107,7 +109,9 @@ async def test_a_lost_lock_writes_nothing(data: GuardedData) -> None:
             data.ask("DEL", NAME)
 
 
-def test_others_go_on_when_a_lease_has_ended(data: GuardedData, clock: Callable[[float], None]) -> None:
+def test_waiters_proceed_when_the_holders_lease_expires(
+    data: GuardedData, clock: Callable[[float], None]
+) -> None:
     """The block that overran its lease writes nothing, although it is still the first in its process."""
     queue = TransactionQueue(data)
 
@@ -117,7 +121,7 @@ def test_others_go_on_when_a_lease_has_ended(data: GuardedData, clock: Callable[
     add.keys = ("number",)  # type: ignore[attr-defined]
     with pytest.raises(LockLost), queue.first("number") as tx:
         others = [queue.add(add) for _ in range(3)]
-        clock(31)  # first, or it might end the next holder's lease, too
+        clock(31)  # advance the clock first, or it might expire the next holder's lease too
         data.ask("DEL", NAME)
         for other in others:
             other.result()
@@ -129,8 +133,10 @@ def test_others_go_on_when_a_lease_has_ended(data: GuardedData, clock: Callable[
     queue.close()
 
 
-def test_a_renewed_lease(data: GuardedData, clock: Callable[[float], None]) -> None:
-    """It is renewed inside the block, also after it was passed on, and its loss is reported."""
+def test_lease_is_renewed_inside_a_transaction_and_its_loss_is_reported(
+    data: GuardedData, clock: Callable[[float], None]
+) -> None:
+    """Renewal also continues after a hand-off."""
     lost: list[str] = []
     options: dict[str, Any] = {"timeout": None, "on_lost": lambda lease, reason: lost.append(reason)}
     threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
@@ -145,8 +151,8 @@ def test_a_renewed_lease(data: GuardedData, clock: Callable[[float], None]) -> N
 
     with locks[0].transaction("key") as tx:
         following = InBackground(follow)
-        line = locks[0]._wait_queue
-        eventually(lambda: line.waiters, what="it stands in line")
+        queue = locks[0]._wait_queue
+        eventually(lambda: queue.waiters, what="it stands in line")
         length = key_ttl(data.server, NAME.encode())
         data.ask("PEXPIRE", NAME, 5000)
         clock(RENEWAL_DUE)
@@ -164,10 +170,12 @@ def test_a_renewed_lease(data: GuardedData, clock: Callable[[float], None]) -> N
     assert data.ask("GET", "key") == b"first"
 
 
-def test_nobody_follows_under_a_lost_lease(data: GuardedData, clock: Callable[[float], None]) -> None:
+def test_waiter_acquires_anew_if_the_holders_lease_is_lost(
+    data: GuardedData, clock: Callable[[float], None]
+) -> None:
     """The third block begins when the loss of the second one is known, and acquires the lock anew."""
     threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
-    # Outlasts the clock's jumps.
+    # The node timeout exceeds the clock's jumps.
     locks = [threads.lock(timeout=None, node_timeout=2 * RENEWAL_DUE) for _ in range(3)]
     inside, go = threading.Event(), threading.Event()
 
@@ -188,14 +196,16 @@ def test_nobody_follows_under_a_lost_lease(data: GuardedData, clock: Callable[[f
         following = []
         for number, block in enumerate((second, third), 1):
             following.append(InBackground(block))
-            line = locks[0]._wait_queue
-            eventually(lambda number=number, line=line: len(line.waiters) == number, what="it stands in line")
+            queue = locks[0]._wait_queue
+            eventually(
+                lambda number=number, queue=queue: len(queue.waiters) == number, what="it stands in line"
+            )
         tx["key"] = "first"
     assert inside.wait(20)
     data.ask("DEL", NAME)
     clock(RENEWAL_DUE)
     eventually(lambda: not leases[0].held, what="the loss was noticed")
-    clock(1)  # has the waiting one look
+    clock(1)  # makes the waiter check the holder's lease
     following[1].result()
     go.set()
     with pytest.raises(LockLost):
@@ -204,7 +214,9 @@ def test_nobody_follows_under_a_lost_lease(data: GuardedData, clock: Callable[[f
     assert data.is_free()
 
 
-def test_max_hold(data: GuardedData, clock: Callable[[float], None]) -> None:
+def test_transaction_that_exceeds_max_hold_writes_nothing(
+    data: GuardedData, clock: Callable[[float], None]
+) -> None:
     lock = GuardedData("threads", data.engine_kind, data.server, data.lock_type).lock(
         timeout=None, max_hold=30
     )
@@ -221,19 +233,21 @@ def test_max_hold(data: GuardedData, clock: Callable[[float], None]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("local_queue", [True, False])
-def test_a_fork_inside_a_block(engine_kind: str, valkey: LocalNode, local_queue: bool) -> None:
+def test_forked_child_cannot_commit_the_parents_transaction(
+    engine_kind: str, valkey: LocalNode, local_queue: bool
+) -> None:
     with program(
         "transactions", "fork_inside", url=valkey.url, engine_kind=engine_kind, local_queue=local_queue
     ) as process:
-        told, unwritten, key, other = json.loads(finish(process))
-    assert told == ["the transaction on lock 'lock' belongs to the parent of this process", "taken"]
+        messages, unwritten, key, other = json.loads(finish(process))
+    assert messages == ["the transaction on lock 'lock' belongs to the parent of this process", "taken"]
     assert (unwritten, key, other) == (True, "parent", "child")
     wait_until_lock_free(valkey, "lock")
 
 
 @pytest.mark.slow
-def test_two_processes(engine_kind: str, valkey: LocalNode) -> None:
-    """Transactions and plain blocks of both exclude each other."""
+def test_transactions_of_two_processes_exclude_each_other(engine_kind: str, valkey: LocalNode) -> None:
+    """Each process uses both transactions and plain `with` blocks."""
     times = 40
     with ExitStack() as stack:
         processes = [

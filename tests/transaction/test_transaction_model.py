@@ -12,7 +12,7 @@ from redbolt import Field, Lock, Member, TransactionError
 from tests.support.transactions import NAME, NODE_TIMEOUT
 
 KEYS = ("a", "b", "c")
-WORDS = {
+PLACEHOLDERS = {
     "V": ("1", "7", "-3", "0", "x", "01", "1.5", str(2**63 - 2)),
     "N": ("1", "1", "2", "2", "-1", "0", "x"),
     "F": ("f", "g"),
@@ -20,7 +20,7 @@ WORDS = {
     "T": ("900", "900", "0", "-1"),
     "C": ("NX", "XX", "GT", "LT"),
 }
-"""What stands for a letter in a command. K is its own key."""
+"""The possible values of each placeholder in a command. K stands for the command's own key."""
 COMMANDS = {
     "string": "SET K V,= K V,= K V,INCR K,decr K,INCRBY K N,DECRBY K N,INCRBYFLOAT K V,GET K,SETNX K V,"
     "SET K V XX,SETEX K T V,GETDEL K,APPEND K V,GETEX K EXAT 1,GETEX K EX 900,MSET K V O V",
@@ -30,10 +30,12 @@ COMMANDS = {
     "list": "RPUSH K V,LPOP K,RPOP K N,LTRIM K N N,LREM K N V,LRANGE K N N,LPUSHX K V,LSET K N V",
     "zset": "ZADD K V F,ZADD K C V F,ZINCRBY K V F,ZINCRBY K inf F,ZINCRBY K -inf F,ZREM K F,ZPOPMIN K N",
 }
-"""By the type of their key; the first one creates it. = and - are ``tx[key] = value`` and ``del tx[key]``."""
-ON_ANY_KEY = "- K,DEL K,UNLINK K O,EXPIRE K T,EXPIRE K T C,PERSIST K,EXISTS K,RENAME K O,COPY K O REPLACE"
-REPLACES = TypeError("an assignment to a key of another type")
-CONTENT = {
+"""Command templates by key type; the first creates the key. = is ``tx[key] = value``, - is ``del``."""
+GENERIC_COMMANDS = (
+    "- K,DEL K,UNLINK K O,EXPIRE K T,EXPIRE K T C,PERSIST K,EXISTS K,RENAME K O,COPY K O REPLACE"
+)
+WRONG_TYPE_ASSIGNMENT = TypeError("an assignment to a key of another type")
+READ_COMMANDS = {
     b"hash": "HMGET {} f g",
     b"set": "SORT {} ALPHA",
     b"list": "LRANGE {} 0 -1",
@@ -42,29 +44,35 @@ CONTENT = {
 
 
 class Database:
-    """One database of the server, with replies as they are sent."""
+    """One database of the server, whose replies are returned unconverted."""
 
     def __init__(self, server, number):
         self.client = redis.Redis(server.host, server.port, number, protocol=2)
         self.client.response_callbacks.clear()
 
-    def ask(self, name, *words):
-        words = ("SET", *words, "KEEPTTL") if name == "=" else ("DEL" if name == "-" else name, *words)
+    def execute(self, name, *arguments):
+        arguments = (
+            ("SET", *arguments, "KEEPTTL") if name == "=" else ("DEL" if name == "-" else name, *arguments)
+        )
         try:
-            return self.client.execute_command(*words)
+            return self.client.execute_command(*arguments)
         except redis.ResponseError as error:
             return error
 
     def read(self, item):
         if isinstance(item, str):
-            return self.ask("GET", item)
-        return self.ask("HGET" if isinstance(item, Field) else "SISMEMBER", item.key, item.name)
+            return self.execute("GET", item)
+        return self.execute("HGET" if isinstance(item, Field) else "SISMEMBER", item.key, item.name)
 
     def state(self):
         """For each key, its type, its content and whether it expires."""
-        kinds = {key: self.ask("TYPE", key) for key in KEYS}
+        kinds = {key: self.execute("TYPE", key) for key in KEYS}
         return [
-            (kind, self.ask(*CONTENT.get(kind, "GET {}").format(key).split()), self.ask("TTL", key) > 0)
+            (
+                kind,
+                self.execute(*READ_COMMANDS.get(kind, "GET {}").format(key).split()),
+                self.execute("TTL", key) > 0,
+            )
             for key, kind in kinds.items()
         ]
 
@@ -80,22 +88,22 @@ class Model:
         """Returns whether the transaction was written."""
         for database in (self.real, self.direct):
             for command in [("DEL", *KEYS), *setup]:
-                database.ask(*command)
+                database.execute(*command)
         before, replies, case = self.real.state(), [], f"{commands} after {setup}"
         # An assignment may be refused for a key that is no string at the start, unless ``del`` comes first.
-        others = {key for key in KEYS if self.real.ask("TYPE", key) not in (b"string", b"none")}
+        non_string_keys = {key for key in KEYS if self.real.execute("TYPE", key) not in (b"string", b"none")}
 
-        def code(tx):
-            for name, key, *words in commands:
-                reply = self.direct.ask(name, key, *words)
+        def apply_commands(tx):
+            for name, key, *arguments in commands:
+                reply = self.direct.execute(name, key, *arguments)
                 if name == "=":
-                    tx[key] = words[0]
-                    replies.extend([REPLACES] if key in others else [])
+                    tx[key] = arguments[0]
+                    replies.extend([WRONG_TYPE_ASSIGNMENT] if key in non_string_keys else [])
                 elif name == "-":
                     del tx[key]
-                    others.discard(key)
+                    non_string_keys.discard(key)
                 else:
-                    tx.run(name, key, *words)
+                    tx.run(name, key, *arguments)
                     replies.append(reply)
                 if not has_error(replies):
                     self.check_reads(tx, items, case)
@@ -103,15 +111,15 @@ class Model:
 
         try:
             if form == "update":
-                tx = self.lock.update(code, items)
+                tx = self.lock.update(apply_commands, items)
             else:
                 with self.lock.transaction(items) as tx:
-                    code(tx)
+                    apply_commands(tx)
         except TransactionError:
             assert has_error(replies), case
             assert self.real.state() == before, case
             return False
-        assert list(tx.results) == [reply for reply in replies if reply is not REPLACES], case
+        assert list(tx.results) == [reply for reply in replies if reply is not WRONG_TYPE_ASSIGNMENT], case
         assert self.real.state() == self.direct.state(), case
         return True
 
@@ -119,7 +127,7 @@ class Model:
         for item in items:
             try:
                 value = tx[item]
-            except RuntimeError:  # only the server can tell
+            except RuntimeError:  # only the server knows this value
                 continue
             expected = self.direct.read(item)
             assert not value if has_error([expected]) else value == expected, f"{item} in {case}"
@@ -132,36 +140,38 @@ def has_error(replies):
 def random_case(rng):
     """The commands that create the data, those of the transaction, and what it reads."""
 
-    def filled(pattern, key):
-        return [key if word == "K" else rng.choice(WORDS.get(word, [word])) for word in pattern.split()]
+    def fill_template(pattern, key):
+        return [
+            key if word == "K" else rng.choice(PLACEHOLDERS.get(word, [word])) for word in pattern.split()
+        ]
 
     kinds = {key: rng.choice(["string", "hash", *COMMANDS]) for key in KEYS}
     setup, commands, items = [], [], []
     for key, kind in kinds.items():
-        setup += [filled(COMMANDS[kind].split(",")[0], key) for _ in range(rng.randint(0, 3))]
+        setup += [fill_template(COMMANDS[kind].split(",")[0], key) for _ in range(rng.randint(0, 3))]
         setup += [["EXPIRE", key, "500"]] * rng.randint(0, 1)
         parts = {"string": [key], "hash": [Field(key, "f"), Field(key, "g")], "set": [Member(key, "f")]}
         items += parts.get(kind, [])
     for key in rng.choices(KEYS, (4, 2, 1), k=rng.randint(1, 6)):
         other = rng.choice(list(COMMANDS.values()))
-        (patterns,) = rng.choices([COMMANDS[kinds[key]], ON_ANY_KEY, other], (15, 4, 1))
-        commands.append(filled(rng.choice(patterns.split(",")), key))
+        (patterns,) = rng.choices([COMMANDS[kinds[key]], GENERIC_COMMANDS, other], (15, 4, 1))
+        commands.append(fill_template(rng.choice(patterns.split(",")), key))
     return setup, commands, items
 
 
 @pytest.fixture
 def model(valkey, engine_kind):
-    made = Model(valkey, engine_kind)
-    with made.real.client, made.direct.client:
-        yield made
-        made.direct.ask("FLUSHDB")
+    model = Model(valkey, engine_kind)
+    with model.real.client, model.direct.client:
+        yield model
+        model.direct.execute("FLUSHDB")
 
 
 @pytest.mark.parametrize(
     "seeds",
     [pytest.param(range(40), id="few"), pytest.param(range(40, 600), id="many", marks=pytest.mark.slow)],
 )
-def test_a_commit_equals_its_commands_or_writes_nothing(model, seeds):
+def test_commit_matches_direct_execution_or_writes_nothing(model, seeds):
     written = Counter(
         model.compare(*random_case(Random(seed)), ("update", "with")[seed % 2]) for seed in seeds
     )
@@ -177,5 +187,5 @@ def test_a_commit_equals_its_commands_or_writes_nothing(model, seeds):
     ],
 )
 @pytest.mark.every_case
-def test_commands_that_depend_on_the_time_to_live(model, setup, commands, written):
-    assert model.compare([setup.split()], [one.split() for one in commands.split(",")], ["a"]) is written
+def test_ttl_dependent_commands_match_direct_execution(model, setup, commands, written):
+    assert model.compare([setup.split()], [text.split() for text in commands.split(",")], ["a"]) is written

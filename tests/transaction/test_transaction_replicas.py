@@ -35,7 +35,7 @@ def servers() -> Iterator[LocalNodes]:
 
 @pytest.fixture
 def replica(servers: LocalNodes) -> Iterator[LocalNode]:
-    """The replica; it runs again after the test."""
+    """The replica, which is resumed after the test."""
     yield servers[1]
     servers[1].resume()
     eventually(lambda: raw(servers[0], "WAIT", 1, 100) == 1, 10)
@@ -43,13 +43,13 @@ def replica(servers: LocalNodes) -> Iterator[LocalNode]:
 
 @pytest.fixture
 def data(api: str, engine_kind: str, lock_type: str, servers: LocalNodes) -> GuardedData:
-    """An empty primary, for each kind of caller, engine and lock in turn."""
+    """An empty primary, for each combination of API, engine and lock type."""
     raw(servers[0], "FLUSHALL")
     return GuardedData(api, engine_kind, servers[0], lock_type)
 
 
 def write(tx: Any, number: int) -> None:
-    """Write 1 more than ``number``, by either script."""
+    """Set the key to ``number + 1``, by assignment or by INCR, so that both commit scripts are covered."""
     if number:
         tx.run("INCR", "key")
     else:
@@ -57,7 +57,9 @@ def write(tx: Any, number: int) -> None:
 
 
 @in_thread_or_task
-async def test_the_data_is_confirmed(data: GuardedData, replica: LocalNode) -> None:
+async def test_committed_data_is_on_the_replica_when_the_block_ends(
+    data: GuardedData, replica: LocalNode
+) -> None:
     async with data.block("key", lock=data.lock(replicas=1)) as tx:
         tx["key"] = 1
     assert raw(replica, "GET", "key") == b"1"
@@ -69,7 +71,7 @@ async def test_the_data_is_confirmed(data: GuardedData, replica: LocalNode) -> N
 
 @pytest.mark.slow
 @in_thread_or_task
-async def test_replicas_that_write_to_disk(data: GuardedData, servers: LocalNodes) -> None:
+async def test_commit_succeeds_with_replica_fsync(data: GuardedData, servers: LocalNodes) -> None:
     for node in servers:
         raw(node, "CONFIG", "SET", "appendonly", "yes")
         raw(node, "CONFIG", "SET", "appendfsync", "always")
@@ -85,7 +87,9 @@ async def test_replicas_that_write_to_disk(data: GuardedData, servers: LocalNode
 
 
 @in_thread_or_task
-async def test_a_replica_that_does_not_confirm(data: GuardedData, replica: LocalNode) -> None:
+async def test_commit_raises_release_unconfirmed_if_the_replica_stalls(
+    data: GuardedData, replica: LocalNode
+) -> None:
     """The data is written, and the error says so. The lock is free."""
     lock = data.lock(replicas=1)
     for number in range(2):
@@ -99,7 +103,9 @@ async def test_a_replica_that_does_not_confirm(data: GuardedData, replica: Local
         eventually(lambda: data.ask("WAIT", 1, 100) == 1, 10)
 
 
-def test_a_function_that_has_raised_is_not_said_to_be_written(data: GuardedData, replica: LocalNode) -> None:
+def test_failed_function_keeps_its_own_error_in_an_unconfirmed_batch(
+    data: GuardedData, replica: LocalNode
+) -> None:
     def sold_out(tx: Any) -> None:
         replica.pause()
         raise SoldOut
@@ -114,7 +120,9 @@ def test_a_function_that_has_raised_is_not_said_to_be_written(data: GuardedData,
 
 
 @in_thread_or_task
-async def test_a_lost_reply_does_not_stand_for_a_confirmation(data: GuardedData, replica: LocalNode) -> None:
+async def test_retried_commit_still_requires_replica_confirmation(
+    data: GuardedData, replica: LocalNode
+) -> None:
     """The commit is sent again on another connection, which has not written the data itself."""
     with FaultProxy(data.server) as proxy:
         lock = data.lock(replicas=1, url=proxy.url)

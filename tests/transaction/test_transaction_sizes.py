@@ -23,7 +23,7 @@ HUGE = b"x" * 2_000_000
 
 
 def client_ids(data: GuardedData) -> set[bytes]:
-    """The connections to the server, without the one that asks."""
+    """Return the IDs of the server's connections, except the connection that asks."""
     listing = data.ask("CLIENT", "LIST")
     lines = (listing.encode() if isinstance(listing, str) else listing).splitlines()
     return {line.split()[0] for line in lines if b"cmd=client|list" not in line}
@@ -96,7 +96,9 @@ def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_
 
 
 @pytest.mark.parametrize("commits", [False, True], ids=["reads", "commits"])
-def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commits: bool) -> None:
+def test_burst_of_large_requests_survives_a_blocked_event_loop(
+    engine_kind: str, valkey, clock, commits: bool
+) -> None:
     """The server cannot go on while the loop neither reads nor writes."""
     data, value = GuardedData("tasks", engine_kind, valkey), "x" * 190_000
     data.limit = 20
@@ -122,7 +124,7 @@ def test_a_burst_survives_a_blocked_loop(engine_kind: str, valkey, clock, commit
     assert run(main) == {GRANTED}
 
 
-def test_a_burst_of_large_commits(data: GuardedData) -> None:
+def test_burst_of_large_commits_is_fully_written(data: GuardedData) -> None:
     """The server does not know the script yet, so the first commits are sent twice."""
     data.limit, numbers, value = 30, range(60), "x" * 190_000
 

@@ -1,4 +1,4 @@
-"""Hashes, sets, further keys and text in a transaction, and data that changes without the lock."""
+"""Hashes, sets, fetched keys and decoding in a transaction, and data that changes without the lock."""
 
 from datetime import timedelta
 
@@ -15,7 +15,7 @@ from tests.support.transactions import NAME, in_thread_or_task
 STOCK, BUYER = Field("hash", "stock"), Member("set", 17)
 
 
-def fill(data):
+def populate(data):
     data.ask("FLUSHALL")
     data.ask("SET", "key", 5)
     data.ask("HSET", "hash", "stock", 5, "price", 9)
@@ -23,8 +23,8 @@ def fill(data):
 
 
 @in_thread_or_task
-async def test_fields_and_members(data):
-    fill(data)
+async def test_hash_fields_and_set_members_can_be_read_assigned_and_deleted(data):
+    populate(data)
     async with data.block(STOCK, BUYER, Field("hash", "new"), Member("set", "other")) as tx:
         assert (tx[STOCK], tx[Field("hash", "new")]) == (b"5", None)
         assert (tx[BUYER], tx[Member("set", "other")]) == (False, True)
@@ -49,7 +49,7 @@ async def test_a_key_that_changes_without_the_lock_stops_the_commit(data):
         (BUYER, True, ("SADD", "set", 17)),
         (BUYER, True, ("PEXPIREAT", "set", 1)),
     ]:
-        fill(data)
+        populate(data)
         with pytest.raises(TransactionConflict, match=change[1]) as caught:
             async with data.block(key) as tx:
                 tx[key]
@@ -63,8 +63,8 @@ async def test_a_key_that_changes_without_the_lock_stops_the_commit(data):
 
 
 @in_thread_or_task
-async def test_other_changes_do_not(data):
-    fill(data)
+async def test_external_change_of_an_unassigned_key_is_no_conflict(data):
+    populate(data)
     async with data.block("key", STOCK, "count") as tx:
         tx[STOCK] = int(tx[STOCK]) - int(tx["key"])
         tx.run("INCR", "count")
@@ -75,8 +75,8 @@ async def test_other_changes_do_not(data):
 
 
 @in_thread_or_task
-async def test_further_keys_are_read_and_checked(data):
-    fill(data)
+async def test_fetched_keys_are_checked_for_conflicts(data):
+    populate(data)
     with pytest.raises(TransactionConflict):
         async with data.block() as tx:
             assert await awaited(tx.fetch("key")) == tx["key"] == b"5"
@@ -86,7 +86,7 @@ async def test_further_keys_are_read_and_checked(data):
 
 
 @in_thread_or_task
-async def test_a_string_with_a_time_to_live(data):
+async def test_ttl_given_to_set_survives_a_later_assignment(data):
     async with data.block() as tx:
         tx.set("key", 1, ttl=timedelta(minutes=2))
         tx["key"] = int(tx["key"]) + 1
@@ -98,7 +98,7 @@ async def test_a_string_with_a_time_to_live(data):
 
 @in_thread_or_task
 async def test_a_value_is_never_stale_after_a_command(data):
-    fill(data)
+    populate(data)
     async with data.block("key", STOCK) as tx:
         tx.run("EXPIRE", "key", 100)
         tx.run("decrby", "key", 2)
@@ -113,7 +113,7 @@ async def test_a_value_is_never_stale_after_a_command(data):
 
 
 @in_thread_or_task
-async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
+async def test_common_commands_are_atomic_without_dump_backups(data):
     async def sale(*last):
         async with data.block() as tx:
             tx.run("SADD", "set", "new")
@@ -121,7 +121,7 @@ async def test_the_usual_commands_are_all_or_nothing_without_copies(data):
             tx.run("XADD", "stream", "MAXLEN", "~", 1000, "*", "order", 1)
             tx.run(*last)
 
-    fill(data)
+    populate(data)
     data.ask("HSET", "hash", "name", "chair")
     data.ask("CONFIG", "RESETSTAT")
     for wrong in (("RPUSH", "key", 1), ("HINCRBY", "hash", "name", 1), ("ZADD", "ranks", "x", "y")):
@@ -149,7 +149,7 @@ def test_values_are_text_only_with_decode(engine_kind, valkey, caplog):
 
 
 @in_thread_or_task
-async def test_get_and_in(data):
+async def test_get_and_in_reflect_stored_and_pending_values(data):
     keys = "key", "empty", "absent", STOCK, Field("hash", "new"), BUYER, Member("set", "other")
 
     def check(tx):
@@ -163,7 +163,7 @@ async def test_get_and_in(data):
         del tx["key"]
         assert ("absent" in tx, "key" in tx, tx.get("key", 7)) == (True, False, 7)
 
-    fill(data)
+    populate(data)
     data.ask("SET", "empty", "")
     async with data.block(*keys) as tx:
         check(tx)
@@ -173,7 +173,7 @@ async def test_get_and_in(data):
 
 
 @in_thread_or_task
-async def test_first_tries_got_misleading_errors(data):
+async def test_common_api_mistakes_raise_helpful_errors(data):
     with pytest.raises(AttributeError, match=r"name all keys in update\("):
         await awaited(data.lock().update(lambda tx: tx.fetch("key")))
     async with data.block() as tx:

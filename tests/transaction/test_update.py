@@ -46,7 +46,7 @@ def test_a_function_that_raises_writes_nothing_and_harms_no_other(queue):
     assert not queue.data.ask("EXISTS", "orders")
 
 
-def test_no_outcome_comes_from_data_that_the_server_refuses(queue):
+def test_write_refused_by_the_server_does_not_affect_other_callers(queue):
     def refused(tx):
         tx["stock"] = 0
         tx["list"] = "a string"
@@ -61,7 +61,7 @@ def test_no_outcome_comes_from_data_that_the_server_refuses(queue):
     assert batch_outcomes(queue, sell, unreadable, sell) == [0, TransactionError, SoldOut]
 
 
-def test_a_restock_during_a_batch_counts(queue):
+def test_batch_is_rerun_after_a_concurrent_restock(queue):
     restocks = [10]
 
     def sell_during_a_restock(tx):
@@ -73,15 +73,15 @@ def test_a_restock_during_a_batch_counts(queue):
     assert batch_outcomes(queue, sell, sell_during_a_restock, sell, sell) == [11, 10, 9, 8]
 
 
-def test_it_gives_up_on_a_key_that_always_changes(queue):
-    def disturbed(tx):
+def test_update_raises_a_conflict_if_a_key_changes_on_every_run(queue):
+    def always_conflicts(tx):
         queue.data.ask("INCR", "stock")
         tx["stock"] = int(tx["stock"] or 0) - 1000
 
-    assert batch_outcomes(queue, disturbed, sell) == [TransactionConflict, MAX_RUNS - 1]
+    assert batch_outcomes(queue, always_conflicts, sell) == [TransactionConflict, MAX_RUNS - 1]
 
 
-def test_one_for_each_customer(queue):
+def test_batched_functions_see_earlier_set_and_hash_writes(queue):
     stock, runs = Field("article", "stock"), {}
 
     def buyer(name):
@@ -107,7 +107,7 @@ def test_a_value_that_only_the_server_knows_ends_the_batch(queue):
     assert batch_outcomes(queue, lambda tx: tx.run("APPEND", "stock", 0), sell, sell) == [None, 9, 8]
 
 
-def test_only_the_holder_loses_a_lost_lock(queue):
+def test_only_the_holder_gets_lock_lost_and_the_other_updates_succeed(queue):
     def loses(tx):
         queue.data.ask("DEL", NAME)
         return sell(tx)
@@ -116,14 +116,14 @@ def test_only_the_holder_loses_a_lost_lock(queue):
     assert batch_outcomes(queue, loses, sell, sell) == [LockLost, 1, 0]
 
 
-def test_a_function_whose_time_is_over_never_runs(queue):
+def test_function_never_runs_after_its_blocking_timeout(queue):
     queue.data.ask("SET", "stock", 2)
     with queue.first(), pytest.raises(LockTimeout):
         queue.update(sell, "stock", blocking_timeout=0.01, waits=False).result()
     assert batch_outcomes(queue, sell) == [1]
 
 
-def test_a_lost_reply_writes_the_batch_once(data):
+def test_batch_is_written_once_if_its_reply_is_lost(data):
     with FaultProxy(data.server) as proxy:
         data.url = proxy.url
         queue = TransactionQueue(data)
@@ -139,7 +139,7 @@ def test_a_lost_reply_writes_the_batch_once(data):
         queue.close()
 
 
-def test_only_plain_functions(data):
+def test_update_rejects_coroutines_generators_and_non_callables(data):
     async def waits(tx):
         pass
 
@@ -178,15 +178,15 @@ def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(engine_kind, val
         return [redbolt.Lock(valkey.url, NAME, engine=engine_kind).update(sell, "stock") for _ in range(25)]
 
     raw(valkey, "SET", "stock", 400)
-    sold = [left for one in [InBackground(work) for _ in range(16)] for left in one.result(30)]
+    sold = [left for thread in [InBackground(work) for _ in range(16)] for left in thread.result(30)]
     assert sorted(sold) == list(range(400))
     wait_until_lock_free(valkey)
 
 
 @pytest.mark.parametrize("form", ["update", "with"])
 @pytest.mark.every_case
-def test_cancelled_callers_find_out_what_was_written(engine_kind, valkey, form):
-    """Two of five are cancelled, after each number of turns of the event loop."""
+def test_was_written_is_accurate_for_cancelled_callers(engine_kind, valkey, form):
+    """Two of five tasks are cancelled, after a varying number of event loop iterations."""
 
     async def order(name, last):
         def book(tx):
@@ -202,13 +202,13 @@ def test_cancelled_callers_find_out_what_was_written(engine_kind, valkey, form):
 
     async def main():
         written = []
-        for turns in range(12):
+        for iterations in range(12):
             last = {}
-            names = [b"%d.%d" % (turns, number) for number in range(5)]
+            names = [b"%d.%d" % (iterations, number) for number in range(5)]
             tasks = [asyncio.create_task(order(name, last)) for name in names]
-            while turns % 2 and not last:  # until the first commit is under way
+            while iterations % 2 and not last:  # until the first commit is under way
                 await asyncio.sleep(0)
-            for _ in range(turns // 2):
+            for _ in range(iterations // 2):
                 await asyncio.sleep(0)
             tasks[0].cancel()
             tasks[2].cancel()

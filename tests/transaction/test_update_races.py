@@ -21,7 +21,7 @@ def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(
         taken = dequeue(self, waiter)
         if waiter.pipelined.update.function is second:
             queue.data.ask("DEL", NAME)
-            waiter.dismiss()  # as it does itself after some seconds
+            waiter.dismiss()  # the waiter would do this itself after a few seconds
             assert runs_alone.wait(30)
         return taken
 
@@ -40,7 +40,7 @@ def test_a_stalled_holder_does_not_change_the_outcome_of_a_waiter_that_has_left(
     assert queue.data.ask("GET", "winner") == b"second"
 
 
-def test_a_function_cannot_wait_for_its_own_commit(data):
+def test_was_written_inside_the_update_function_raises(data):
     with pytest.raises(RuntimeError, match="after update"):
         data.lock().update(lambda tx: tx.was_written())
     assert data.is_free()

@@ -16,13 +16,13 @@ from tests.support.transactions import Block, in_thread_or_task, wait_until_lock
 CART = ("chair", "table", "lamp", "coupon")
 
 
-def multi(data, *locks):
+def multi_lock(data, *locks):
     return (redbolt if data.api == "threads" else redbolt.asyncio).MultiLock(*locks)
 
 
 @pytest.fixture(params=["with", "update"])
 def check_out(request, data):
-    """Deducts one of each article, in each form in turn."""
+    """Return a function that deducts one of each item, with ``transaction`` or with ``update``."""
     data.ask("MSET", *[word for name in CART for word in (name, 100)])
 
     async def check_out(cart, then=lambda: None, **options):
@@ -33,7 +33,7 @@ def check_out(request, data):
                 tx[name] = int(tx[name]) - 1
             then()
 
-        locks = multi(data, *[data.lock(f"lock:{name}", None) for name in cart])
+        locks = multi_lock(data, *[data.lock(f"lock:{name}", None) for name in cart])
         if request.param == "update":
             await awaited(locks.update(deduct, cart, **options))
         else:
@@ -46,7 +46,7 @@ def check_out(request, data):
 
 
 @in_thread_or_task
-async def test_whole_or_not_at_all(data, check_out):
+async def test_multi_lock_transaction_writes_all_keys_or_none(data, check_out):
     data.ask("SET", "coupon", 1)
     with pytest.raises(LockLost):
         await check_out(CART, lambda: data.ask("DEL", "lock:table"))
@@ -60,7 +60,7 @@ async def test_whole_or_not_at_all(data, check_out):
     assert data.ask("MGET", *CART) == [b"99", b"99", b"99", b"0"]
 
 
-def test_carts_that_overlap(data, check_out):
+def test_concurrent_overlapping_carts_lose_no_update(data, check_out):
     rng = random.Random(1)
     carts = [rng.sample(CART, rng.randint(1, 3)) for _ in range(48)]
 
@@ -74,21 +74,23 @@ def test_carts_that_overlap(data, check_out):
     if data.api == "tasks":
         asyncio.run(in_tasks())
     else:
-        for one in [InBackground(lambda number=number: asyncio.run(customer(number))) for number in range(6)]:
-            one.result(30)
+        for thread in [
+            InBackground(lambda number=number: asyncio.run(customer(number))) for number in range(6)
+        ]:
+            thread.result(30)
     assert data.ask("MGET", *CART) == [b"%d" % (100 - sum(name in cart for cart in carts)) for name in CART]
 
 
 @in_thread_or_task
-async def test_not_inside_a_block_of_a_member(data):
+async def test_multi_lock_update_raises_if_the_caller_holds_a_member(data):
     lock = data.lock()
     async with Block(lock):
         with pytest.raises(LockError, match="this caller already holds"):
-            await awaited(multi(data, lock, data.lock("other")).update(print))
+            await awaited(multi_lock(data, lock, data.lock("other")).update(print))
         assert lock.held
 
 
-def test_several_servers_are_refused(data, valkeys):
+def test_multi_lock_transaction_rejects_several_servers_and_unsupported_locks(data, valkeys):
     module = redbolt if data.api == "threads" else redbolt.asyncio
     for other, error, text in [
         (data.lock("other", url=valkeys[1].url), ValueError, "on one server"),
@@ -96,13 +98,13 @@ def test_several_servers_are_refused(data, valkeys):
         (module.RedLock([node.url for node in valkeys], "other"), TypeError, "RedLock has no transactions"),
     ]:
         with pytest.raises(error, match=text):
-            multi(data, data.lock(), other).transaction("key")
+            multi_lock(data, data.lock(), other).transaction("key")
     with pytest.raises(ValueError, match="the key of the lock itself"):
-        multi(data, data.lock("a"), data.lock("b")).update(print, "b")
+        multi_lock(data, data.lock("a"), data.lock("b")).update(print, "b")
 
 
 @pytest.mark.slow
-def test_in_a_cluster_all_are_in_one_slot(engine_kind):
+def test_multi_lock_transaction_in_a_cluster_needs_a_single_slot(engine_kind):
     with LocalCluster(replicas=0) as cluster:
         servers = redbolt.connect(cluster.url, engine=engine_kind)
         with pytest.raises(ValueError, match="in one slot"):

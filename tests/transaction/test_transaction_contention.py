@@ -19,11 +19,11 @@ from tests.support.event_loops import run
 from tests.support.requests import InBackground
 from tests.support.transactions import NAME, GuardedData, TransactionQueue
 
-TIMES = 40
+INCREMENTS = 40
 
 
 def count_in_threads(
-    data: GuardedData, threads: int, times: int = TIMES, **options: Any
+    data: GuardedData, threads: int, times: int = INCREMENTS, **options: Any
 ) -> list[InBackground[None]]:
     """Start threads that add 1 to a number."""
     data = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
@@ -37,7 +37,7 @@ def count_in_threads(
     return [InBackground(work) for _ in range(threads)]
 
 
-async def count_in_tasks(data: GuardedData, tasks: int, times: int = TIMES, **options: Any) -> None:
+async def count_in_tasks(data: GuardedData, tasks: int, times: int = INCREMENTS, **options: Any) -> None:
     """Run tasks that add 1 to a number."""
     data = GuardedData("tasks", data.engine_kind, data.server, data.lock_type)
 
@@ -69,13 +69,13 @@ OPTIONS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("options", OPTIONS)
-def test_every_option(data: GuardedData, options: str) -> None:
+def test_concurrent_increments_are_exact_with_each_lock_option(data: GuardedData, options: str) -> None:
     """No increment is lost."""
     more = OPTIONS[options]
     times = 15
     if data.api == "threads":
-        for one in count_in_threads(data, 4, times, **more):
-            one.result(30)
+        for caller in count_in_threads(data, 4, times, **more):
+            caller.result(30)
     else:
         run(lambda: count_in_tasks(data, 4, times, **more))
     assert data.ask("GET", "number") == b"%d" % (4 * times)
@@ -84,24 +84,26 @@ def test_every_option(data: GuardedData, options: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_threads_and_two_event_loops(engine_kind: str, valkey: LocalNode, thread_local: bool) -> None:
+def test_threads_and_two_event_loops_lose_no_increment(
+    engine_kind: str, valkey: LocalNode, thread_local: bool
+) -> None:
     data = GuardedData("threads", engine_kind, valkey)
     threads = count_in_threads(data, 3, thread_local=thread_local)
     loops = [InBackground(lambda: run(lambda: count_in_tasks(data, 3))) for _ in range(2)]
-    for one in [*threads, *loops]:
-        one.result(30)
-    assert raw(valkey, "GET", "number") == b"%d" % (9 * TIMES)
+    for caller in [*threads, *loops]:
+        caller.result(30)
+    assert raw(valkey, "GET", "number") == b"%d" % (9 * INCREMENTS)
     assert data.is_free()
 
 
 @pytest.mark.slow
-def test_plain_blocks_and_transactions_take_turns(data: GuardedData) -> None:
-    """Both kinds of blocks exclude each other."""
+def test_plain_blocks_and_transactions_exclude_each_other(data: GuardedData) -> None:
+    """No increment is lost."""
     threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
 
     def plain() -> None:
         lock = threads.lock()
-        for _ in range(TIMES):
+        for _ in range(INCREMENTS):
             with lock:
                 raw(data.server, "SET", "number", int(raw(data.server, "GET", "number") or 0) + 1)
 
@@ -110,33 +112,33 @@ def test_plain_blocks_and_transactions_take_turns(data: GuardedData) -> None:
         others += count_in_threads(data, 2)
     else:
         run(lambda: count_in_tasks(data, 2))
-    for one in others:
-        one.result(30)
-    assert data.ask("GET", "number") == b"%d" % (4 * TIMES)
+    for caller in others:
+        caller.result(30)
+    assert data.ask("GET", "number") == b"%d" % (4 * INCREMENTS)
     assert data.is_free()
 
 
-def test_one_lock_object_for_all_threads(engine_kind: str, valkey: LocalNode) -> None:
+def test_threads_sharing_one_lock_object_lose_no_increment(engine_kind: str, valkey: LocalNode) -> None:
     data = GuardedData("threads", engine_kind, valkey)
     for thread_local in (True, False):
         lock = data.lock(thread_local=thread_local)
 
         def work(lock: Any = lock) -> None:
-            for _ in range(TIMES):
+            for _ in range(INCREMENTS):
                 with lock.transaction("number") as tx:
                     tx["number"] = int(tx["number"] or 0) + 1
 
-        for one in [InBackground(work) for _ in range(4)]:
-            one.result(30)
-    assert raw(valkey, "GET", "number") == b"%d" % (8 * TIMES)
+        for caller in [InBackground(work) for _ in range(4)]:
+            caller.result(30)
+    assert raw(valkey, "GET", "number") == b"%d" % (8 * INCREMENTS)
 
 
 @pytest.mark.parametrize("where", ["before its block", "at its end"])
 @pytest.mark.usefixtures("manual_gc")
-def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
+def test_closed_event_loop_does_not_block_other_transactions(
     engine_kind: str, lock_type: str, valkey: LocalNode, where: str
 ) -> None:
-    """Its task waits for ever: for its turn, or for the reply to its commit."""
+    """The loop's task waits forever, either for the lock or for the reply to its commit."""
     data = GuardedData("tasks", engine_kind, valkey, lock_type)
     loop = asyncio.new_event_loop()
     loop.set_exception_handler(lambda loop, context: None)
@@ -150,7 +152,7 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
             data.ask("CLIENT", "PAUSE", 60_000, "WRITE")
             ending = True
 
-    async def until(reached: Callable[[], object]) -> None:
+    async def wait_until(reached: Callable[[], object]) -> None:
         while not reached():
             await asyncio.sleep(0)
 
@@ -158,11 +160,11 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
         lock = threads.lock()
         with lock.transaction("key"):
             task = loop.create_task(use())
-            loop.run_until_complete(until(lambda: lock._wait_queue.waiters))
+            loop.run_until_complete(wait_until(lambda: lock._wait_queue.waiters))
             loop.close()
     else:
         task = loop.create_task(use())
-        loop.run_until_complete(until(lambda: ending))
+        loop.run_until_complete(wait_until(lambda: ending))
         loop.close()
         data.ask("CLIENT", "UNPAUSE")
     assert not task.done()
@@ -178,8 +180,8 @@ def test_an_event_loop_that_was_closed_does_not_keep_the_turn(
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("manual_gc")
-def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_type, valkey) -> None:
-    """Its task waits for ever for the reply. The thread that it has reserved goes back into the queue."""
+def test_waiter_acquires_if_the_event_loop_closes_during_the_hand_off(engine_kind, lock_type, valkey) -> None:
+    """The task never gets its reply. The thread that it chose as the next waiter returns to the queue."""
     data, threads = (
         GuardedData("tasks", engine_kind, valkey, lock_type),
         GuardedData("threads", engine_kind, valkey, lock_type),
@@ -211,7 +213,7 @@ def test_an_event_loop_that_was_closed_while_it_handed_off(engine_kind, lock_typ
     assert data.ask("GET", "key") == b"2"
 
 
-# ---- who follows whom ----
+# ---- hand-offs ----
 
 
 @pytest.mark.usefixtures("untimed_turns")
@@ -226,22 +228,22 @@ def test_one_request_commits_hands_off_and_reads(queue: TransactionQueue) -> Non
     with queue.first("number") as tx:  # loads the script
         tx["number"] = 0
     with queue.first("number") as tx:
-        others = [queue.add(block_of(block, "number")) for _ in range(10)]
+        others = [queue.add(with_keys(block, "number")) for _ in range(10)]
         raw(server, "CONFIG", "RESETSTAT")
         tx["number"] = 1
     for other in others:
         other.result()
     assert raw(server, "GET", "number") == b"11"
     assert len(tokens) == 10
-    assert command_calls(server, "DEL") == 11  # by the commits
-    # Nobody checks again. After a second of waiting, a process asks once what kind of key it waits for.
+    assert command_calls(server, "DEL") == 11  # one for each commit
+    # No waiter polls. After a second of waiting, a process checks once what kind of key it waits for.
     assert command_calls(server, "GETRANGE") <= 1
     assert command_calls(server, "HEXISTS") == (0 if queue.data.lock_type == "Lock" else 11)
     assert queue.data.is_free()
 
 
-def block_of(run: Callable[[Any], None], *keys: str) -> Callable[[Any], None]:
-    """A block that reads these keys."""
+def with_keys(run: Callable[[Any], None], *keys: str) -> Callable[[Any], None]:
+    """Declare the keys that a block reads, and return the block."""
     run.keys = keys  # type: ignore[attr-defined]
     return run
 
@@ -252,7 +254,7 @@ def add(key: str) -> Callable[[Any], None]:
     def block(tx: Any) -> None:
         tx[key] = int(tx[key] or 0) + 1
 
-    return block_of(block, key)
+    return with_keys(block, key)
 
 
 def test_nobody_sees_the_data_of_a_refused_commit(queue: TransactionQueue) -> None:
@@ -264,7 +266,7 @@ def test_nobody_sees_the_data_of_a_refused_commit(queue: TransactionQueue) -> No
         tx["a"] = 100
 
     with queue.first("a") as tx:
-        refused, later = queue.add(block_of(wrong)), queue.add(add("a"))
+        refused, later = queue.add(with_keys(wrong)), queue.add(add("a"))
         tx["a"] = 1
     with pytest.raises(TransactionError, match=r"the transaction.*wrote nothing.*'list': WRONGTYPE"):
         refused.result()
@@ -274,14 +276,14 @@ def test_nobody_sees_the_data_of_a_refused_commit(queue: TransactionQueue) -> No
     assert queue.data.is_free()
 
 
-def test_a_block_sees_what_the_one_before_wrote_by_its_own_client(queue: TransactionQueue) -> None:
+def test_block_sees_writes_that_the_previous_holder_made_with_a_plain_client(queue: TransactionQueue) -> None:
     server = queue.data.server
 
     def own_client(tx: Any) -> None:
         assert raw(server, "INCRBY", "number", 10) == 11
 
     with queue.first("number") as tx:
-        others = [queue.add(block_of(own_client, "number")), queue.add(add("number"))]
+        others = [queue.add(with_keys(own_client, "number")), queue.add(add("number"))]
         tx["number"] = 1
     for other in others:
         other.result()
@@ -293,20 +295,20 @@ def test_an_error_in_a_block_does_not_stop_the_others(queue: TransactionQueue) -
         tx["number"] = 100
         raise ZeroDivisionError
 
-    block_of(fails, "number")
+    with_keys(fails, "number")
     with queue.first("number") as tx:
         others = [queue.add(add("number")), queue.add(fails), queue.add(add("number")), queue.add(fails)]
         tx["number"] = 1
     others[0].result()
     others[2].result()
-    for one in (others[1], others[3]):
+    for caller in (others[1], others[3]):
         with pytest.raises(ZeroDivisionError):
-            one.result()
+            caller.result()
     assert raw(queue.data.server, "GET", "number") == b"3"
     assert queue.data.is_free()
 
 
-def test_keys_that_the_one_before_has_not_read(queue: TransactionQueue) -> None:
+def test_hand_off_reads_keys_that_the_previous_holder_did_not_read(queue: TransactionQueue) -> None:
     server = queue.data.server
     raw(server, "MSET", "a", 1, "b", 2)
     with queue.first("a") as tx:
@@ -317,14 +319,14 @@ def test_keys_that_the_one_before_has_not_read(queue: TransactionQueue) -> None:
     assert raw(server, "MGET", "a", "b", "c") == [b"11", b"3", b"1"]
 
 
-def test_commands_between_others(queue: TransactionQueue) -> None:
+def test_queued_transactions_with_commands_get_their_own_results(queue: TransactionQueue) -> None:
     results = []
 
     def command(tx: Any) -> None:
         tx.run("INCRBY", "number", 10)
         results.append(tx)
 
-    block_of(command)
+    with_keys(command)
     with queue.first("number") as tx:
         others = [queue.add(block) for block in (add("number"), command, add("number"), command)]
         tx["number"] = 1
@@ -337,7 +339,7 @@ def test_commands_between_others(queue: TransactionQueue) -> None:
 # ---- nested blocks ----
 
 
-def test_nested_blocks(engine_kind: str, valkey: LocalNode) -> None:
+def test_nested_transaction_on_the_same_lock_raises(engine_kind: str, valkey: LocalNode) -> None:
     for lock_type in ("Lock", "ReentrantLock"):
         data = GuardedData("threads", engine_kind, valkey, lock_type)
         lock, same = data.lock(), data.lock()

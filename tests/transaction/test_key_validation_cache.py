@@ -1,4 +1,4 @@
-"""Keys that an earlier transaction has named are not checked again, and yet each lock gets its own checks."""
+"""Key validation is cached across transactions, but the checks that depend on the lock always run."""
 
 from itertools import count
 
@@ -14,12 +14,12 @@ from tests.support.transactions import in_thread_or_task
 
 
 @pytest.fixture(autouse=True)
-def _nothing_known():
+def _clear_cache():
     call._reads_cache.clear()
 
 
 @in_thread_or_task
-async def test_another_lock_reads_known_keys_without_a_check(data, monkeypatch):
+async def test_cached_keys_are_not_validated_again_for_another_lock(data, monkeypatch):
     async with data.block("stock", lock=data.lock("first")) as tx:
         tx["stock"] = 1
 
@@ -29,14 +29,14 @@ async def test_another_lock_reads_known_keys_without_a_check(data, monkeypatch):
     assert data.ask("GET", "stock") == b"2"
 
 
-def test_a_known_key_cannot_be_that_of_the_lock(data):
+def test_cached_key_is_rejected_if_it_is_the_key_of_the_lock(data):
     data.lock("first").transaction("stock", "second")
     with pytest.raises(ValueError, match="'second' is the key of the lock itself"):
         data.lock("second").transaction("stock", "second")
 
 
 @in_thread_or_task
-async def test_further_keys_stay_with_their_transaction(data):
+async def test_keys_added_inside_a_block_are_not_cached(data):
     async with data.block("stock", lock=data.lock("first")) as tx:
         tx["second"] = 1
         del tx["second"]
@@ -46,7 +46,7 @@ async def test_further_keys_stay_with_their_transaction(data):
             tx["second"] = 1
 
 
-def test_the_number_and_size_of_known_keys_are_bounded(valkey):
+def test_key_cache_is_bounded_in_entries_and_size(valkey):
     lock = redbolt.Lock(valkey.url, "lock")
     lock.transaction(*[f"{number:0100}" for number in range(100)])
     assert not call._reads_cache
@@ -57,7 +57,7 @@ def test_the_number_and_size_of_known_keys_are_bounded(valkey):
 
 
 @pytest.mark.slow
-def test_in_a_cluster_known_keys_need_the_slot_and_the_braces_of_each_lock():
+def test_cached_keys_are_checked_against_the_slot_and_hash_tag_of_each_lock():
     with LocalCluster(replicas=0) as cluster:
         servers = redbolt.connect(cluster.url)
         servers.lock("{42}:lock").transaction("{42}:stock")
@@ -73,8 +73,8 @@ def test_in_a_cluster_known_keys_need_the_slot_and_the_braces_of_each_lock():
 
 
 @pytest.mark.parametrize("length", [0, 1, 255, 256, 70_000])
-def test_words_of_any_length_are_packed(length):
-    word = b"x" * length
-    sent = b"$3\r\nGET\r\n$%d\r\n%b\r\n" % (length, word)
-    assert pack_command((b"GET", word), ()) == b"*2\r\n" + sent + b"*0\r\n"
-    assert pack_arguments((b"GET", word), 1) == b"\x03\0\0\0" + sent
+def test_arguments_of_any_length_are_packed(length):
+    argument = b"x" * length
+    sent = b"$3\r\nGET\r\n$%d\r\n%b\r\n" % (length, argument)
+    assert pack_command((b"GET", argument), ()) == b"*2\r\n" + sent + b"*0\r\n"
+    assert pack_arguments((b"GET", argument), 1) == b"\x03\0\0\0" + sent

@@ -1,4 +1,4 @@
-"""Transactions that wait behind one on an equal lock, and share what it has prepared."""
+"""Transactions that queue behind a transaction on an equal lock, and reuse its prepared state."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ def count(tx):
 
 
 @pytest.mark.parametrize("options", [{"blocking": False}, {"blocking_timeout": 0.01}])
-def test_a_follower_keeps_its_own_timeout(queue, options):
+def test_queued_update_keeps_its_own_timeout(queue, options):
     with queue.first():
         ahead = queue.update(count, "n")
         with pytest.raises(LockTimeout):
@@ -24,7 +24,7 @@ def test_a_follower_keeps_its_own_timeout(queue, options):
 
 
 @pytest.mark.parametrize("api", ["threads"])
-def test_the_holder_does_not_follow_its_own_waiters(queue, monkeypatch):
+def test_update_by_the_holder_raises_instead_of_queueing(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
         monkeypatch.setattr("redbolt._operations.acquire.WaitLoop", lambda *_, **__: pytest.fail("it waits"))
@@ -37,11 +37,11 @@ def test_fields_that_only_compare_equal_are_read_separately(queue):
     queue.data.ask("HSET", "h", "1", "int", "1.0", "float")
     with queue.first():
         pending = [queue.update(lambda tx, key=key: tx[key], key) for key in (Field("h", 1), Field("h", 1.0))]
-    assert [one.result(30) for one in pending] == [b"int", b"float"]
+    assert [caller.result(30) for caller in pending] == [b"int", b"float"]
 
 
 @pytest.mark.parametrize("api", ["threads"])
-def test_a_fetched_key_is_not_named_for_the_next_block(queue):
+def test_key_fetched_by_one_block_is_not_readable_in_the_next(queue):
     def block(tx):
         with pytest.raises(KeyError, match="not named"):
             tx["other"]
@@ -51,15 +51,15 @@ def test_a_fetched_key_is_not_named_for_the_next_block(queue):
     block.keys = ["n"]
     with queue.first():
         pending = [queue.add(block), queue.add(block)]
-    for one in pending:
-        one.result(30)
+    for caller in pending:
+        caller.result(30)
     assert queue.data.ask("GET", "n") == b"2"
 
 
 @pytest.mark.parametrize("api", ["tasks"])
 @pytest.mark.usefixtures("untimed_turns")
 @in_thread_or_task
-async def test_the_next_block_does_not_wait_for_the_code_behind_a_block(data):
+async def test_next_block_runs_before_the_previous_caller_continues(data):
     order = []
 
     async def buy(name):
