@@ -207,7 +207,13 @@ def test_exiting_process_waits_for_a_server_with_a_pending_undo(engine_kind, val
     """The process waits for 0.1 s. A stall can only lengthen an exit, so every exit must take that long."""
     with FaultProxy(valkey) as proxy:
         proxy.hold("down")
-        command = [sys.executable, "-m", "tests.long.mutants.exiting", f"{proxy.url}/1", engine_kind]
+        command = [
+            sys.executable,
+            "-m",
+            "tests.long.mutants.exit_with_pending_undo",
+            f"{proxy.url}/1",
+            engine_kind,
+        ]
         for _ in range(3):
             assert int(subprocess.check_output(command)) > 0.09 * NS_PER_SECOND
 

@@ -1,1 +1,1 @@
-"""The long tier: everything that the gate leaves out. `make test-long` runs its stages."""
+"""The nightly tests: everything that the CI checks leave out. `make test-long` runs their stages."""

@@ -1,4 +1,4 @@
-"""Run the stages of the long tier, all of them even if one fails, and sum up their failures."""
+"""Run the stages of the nightly tests, even after one fails, and summarise their failures."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ HEADINGS = {
     "cost": "Rows of the meter that have risen",
     "time, once": "Failures of time that did not repeat",
 }
-HARMLESS = "time, once"
+HARMLESS_KIND = "time, once"
 
 
 class Failure(NamedTuple):
-    """What has failed. Its ``kind`` is a key of `HEADINGS`."""
+    """A failed test case or stage. ``kind`` is a key of `HEADINGS`."""
 
     kind: str
     message: str
@@ -40,7 +40,7 @@ class Result(NamedTuple):
     failures: Sequence[Failure] = ()
 
 
-def make(stage: Stage, log: Path, cases: Path) -> int:
+def run_make(stage: Stage, log: Path, cases: Path) -> int:
     """Run make, and copy its output to the terminal and to the log. Returns its exit status."""
     environment = {
         **os.environ,
@@ -48,7 +48,7 @@ def make(stage: Stage, log: Path, cases: Path) -> int:
         "PYTHONUNBUFFERED": "1",
         "REDBOLT_REQUIRE_PEERS": "1",
     }
-    environment.pop("MAKEFLAGS", None)  # the ARGS of `make test-long` are not those of its stages
+    environment.pop("MAKEFLAGS", None)  # the stages must not inherit the ARGS of `make test-long`
     environment.pop("ARGS", None)
     command = ["make", "--no-print-directory", *shlex.split(stage.arguments)]
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -61,11 +61,11 @@ def make(stage: Stage, log: Path, cases: Path) -> int:
 
 
 def failed_cases(stage: Stage, cases: Path) -> Iterator[Failure]:
-    """What `tests.support.timing_retries` has recorded."""
+    """Yield the failures that the test run has recorded in the file ``cases``."""
     for line in cases.read_text().splitlines():
-        found = json.loads(line)
-        case = shlex.quote(shlex.quote(found["case"]).replace("$", "$$"))  # for two shells and for make
-        yield Failure(found["kind"], found["message"], f"make {stage.one_case.format(case)}")
+        record = json.loads(line)
+        case = shlex.quote(shlex.quote(record["case"]).replace("$", "$$"))  # quoted for two shells and make
+        yield Failure(record["kind"], record["message"], f"make {stage.one_case.format(case)}")
 
 
 def run(stage: Stage, folder: Path) -> Result:
@@ -74,13 +74,13 @@ def run(stage: Stage, folder: Path) -> Result:
 
     log, cases = folder / f"{stage.name}.log", folder / f"{stage.name}.jsonl"
     cases.write_text("")
-    began = time.monotonic()
-    status = make(stage, log, cases)
+    started = time.monotonic()
+    status = run_make(stage, log, cases)
 
     failures = list(failed_cases(stage, cases))
-    if status and all(failure.kind == HARMLESS for failure in failures):
+    if status and all(failure.kind == HARMLESS_KIND for failure in failures):
         failures.append(Failure(stage.kind, f"stage {stage.name}: see {log}", f"make {stage.arguments}"))
-    return Result(stage, "FAILED" if status else "passed", time.monotonic() - began, failures)
+    return Result(stage, "FAILED" if status else "passed", time.monotonic() - started, failures)
 
 
 def run_all(stages: Sequence[Stage], folder: Path) -> list[Result]:
@@ -101,9 +101,9 @@ def summary(results: Sequence[Result]) -> Iterator[str]:
 
     failures = [failure for result in results for failure in result.failures]
     for kind, heading in HEADINGS.items():
-        if found := [failure for failure in failures if failure.kind == kind]:
+        if matching := [failure for failure in failures if failure.kind == kind]:
             yield f"\n{heading}:"
-            yield from (f"  {failure.message}\n    {failure.command}" for failure in found)
+            yield from (f"  {failure.message}\n    {failure.command}" for failure in matching)
 
 
 def main(argv: Sequence[str] | None = None, stages: Sequence[Stage] = STAGES) -> int:
@@ -111,16 +111,16 @@ def main(argv: Sequence[str] | None = None, stages: Sequence[Stage] = STAGES) ->
     parser = argparse.ArgumentParser(prog="make test-long ARGS=...", description=__doc__)
     parser.add_argument("only", nargs="*", metavar="STAGE", help=f"out of {', '.join(names)}; default: all")
     parser.add_argument("--list", action="store_true", help="print the names of the stages as JSON")
-    wanted = parser.parse_args(argv)
-    if unknown := [name for name in wanted.only if name not in names]:
+    args = parser.parse_args(argv)
+    if unknown := [name for name in args.only if name not in names]:
         parser.error(f"there is no stage {unknown[0]}; choose from {', '.join(names)}")
-    if wanted.list:
+    if args.list:
         print(json.dumps(names))
         return 0
 
     folder = Path("build", "long").resolve()
     folder.mkdir(parents=True, exist_ok=True)
-    chosen = [stage for stage in stages if not wanted.only or stage.name in wanted.only]
+    chosen = [stage for stage in stages if not args.only or stage.name in args.only]
     results = run_all(chosen, folder)
 
     text = "\n".join(summary(results))

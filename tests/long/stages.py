@@ -1,4 +1,4 @@
-"""The stages of the long tier."""
+"""The stages of the nightly tests."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ class Stage(NamedTuple):
     """One call of make.
 
     Attributes:
-        arguments: those of make, as a shell reads them.
+        arguments: the arguments for make, as a shell reads them.
         one_case: the arguments that run the test case ``{}`` of this stage; empty if it has no cases.
-        kind: what it means if the stage fails, and no case says why.
+        kind: the kind of failure to report if the stage fails without a failed test case.
         needs: a program without which it is skipped.
     """
 

@@ -9,20 +9,20 @@ import pytest
 from tests.long.history import stock_log
 from tests.long.history.claims import (
     Claim,
+    CriticalSection,
     Event,
     Removal,
-    Visit,
     claims,
-    falling_fences,
+    non_increasing_fences,
     overlaps,
-    unexplained,
+    unexplained_losses,
 )
-from tests.long.history.ledger import Entry, Told, disagreements
-from tests.long.history.mistakes import STOCK_MISTAKES
-from tests.long.history.stock_calls import DONE, HOT, LONG_TTL, TICKETS, Call
-from tests.long.history.stock_log import Change, Replay, misreadings
-from tests.long.history.stock_orders import impossible_orders
-from tests.long.history.stock_sums import missing_goods
+from tests.long.history.mutants import STOCK_MUTANTS
+from tests.long.history.stock_calls import DONE, HOT_ARTICLES, LONG_TTL, MARKER_QUANTITY, Call
+from tests.long.history.stock_log import Change, Replay, inconsistent_reads
+from tests.long.history.stock_orders import non_linearizable_orders
+from tests.long.history.stock_sums import count_mismatches
+from tests.long.history.transaction_checks import Entry, ReportedOutcome, inconsistencies
 
 
 def test_claims_that_follow_each_other() -> None:
@@ -66,14 +66,14 @@ def test_what_is_claimed_by_a_log() -> None:
 def test_transactions_that_agree_with_the_server() -> None:
     """What is unconfirmed, or whose caller was killed, may be there or not."""
     told = [
-        Told("a", "written", 1),
-        Told("b", "begun"),
-        Told("c", "unconfirmed"),
-        Told("d", "refused"),
-        Told("e", "written", 3),
-        Told("f", "begun"),
+        ReportedOutcome("a", "written", 1),
+        ReportedOutcome("b", "begun"),
+        ReportedOutcome("c", "unconfirmed"),
+        ReportedOutcome("d", "refused"),
+        ReportedOutcome("e", "written", 3),
+        ReportedOutcome("f", "begun"),
     ]
-    assert disagreements(told, 3, {1: Entry("a", ""), 2: Entry("c", "a"), 3: Entry("e", "c")}) == []
+    assert inconsistencies(told, 3, {1: Entry("a", ""), 2: Entry("c", "a"), 3: Entry("e", "c")}) == []
 
 
 @pytest.mark.parametrize(
@@ -93,12 +93,14 @@ def test_transactions_that_do_not(
     told: dict[str, str], entries: dict[int, tuple[str, str]], wrong: str
 ) -> None:
     there = {number: Entry(*entry) for number, entry in entries.items()}
-    (found,) = disagreements([Told(name, what, 1) for name, what in told.items()], len(entries), there)
+    (found,) = inconsistencies(
+        [ReportedOutcome(name, what, 1) for name, what in told.items()], len(entries), there
+    )
     assert wrong in found
 
 
 def test_a_number_without_its_entry() -> None:
-    assert disagreements([Told("a", "begun")], 2, {1: Entry("a", "")}) == [
+    assert inconsistencies([ReportedOutcome("a", "begun")], 2, {1: Entry("a", "")}) == [
         "the last number is 2, and there are 1 entries"
     ]
 
@@ -106,13 +108,13 @@ def test_a_number_without_its_entry() -> None:
 def test_fences_rise_for_each_name():
     first, second = Claim("a", 1, 2, "x", 7), Claim("a", 3, 4, "y", 8)
     repeated = Claim("a", 5, 6, "z", 8)
-    assert falling_fences([second, repeated, first, Claim("b", 7, 8, "w", 1)]) == [(second, repeated)]
+    assert non_increasing_fences([second, repeated, first, Claim("b", 7, 8, "w", 1)]) == [(second, repeated)]
 
 
 def test_a_removal_explains_one_loss_of_its_name_and_time():
-    first, second = Visit("a", 10, 11, 14, 15, False), Visit("a", 10, 16, 17, 18, False)
+    first, second = CriticalSection("a", 10, 11, 14, 15, False), CriticalSection("a", 10, 16, 17, 18, False)
     removals = [Removal("a", 1, 2), Removal("a", 12, 13), Removal("b", 12, 13), Removal("a", 19, 20)]
-    assert unexplained([second, first], removals) == [second]
+    assert unexplained_losses([second, first], removals) == [second]
 
 
 ONE = {"chair": 1}
@@ -125,7 +127,7 @@ def test_the_goods_of_a_log_add_up():
     """An extended reservation outlasts the expiry of another."""
     held = [Change("reserve", "b", {"chair": 2}, until=4), Change("extend", "b", {"chair": 2}, until=8)]
     replay = Replay([ADD, RESERVE, *held, EXPIRE, Change("take", "", {"chair": 3})])
-    assert replay.wrong == []
+    assert replay.violations == []
     assert (replay.available["chair"], replay.reserved("chair"), replay.sold["chair"]) == (4, 2, 3)
 
 
@@ -147,7 +149,7 @@ def test_the_goods_of_a_log_add_up():
     ],
 )
 def test_changes_that_a_stock_must_not_make(changes, wrong):
-    (found,) = Replay([ADD, *changes]).wrong
+    (found,) = Replay([ADD, *changes]).violations
     assert wrong in found
 
 
@@ -163,23 +165,23 @@ def test_changes_that_a_stock_must_not_make(changes, wrong):
     ],
 )
 def test_how_often_a_call_may_be_in_the_log(outcome, allowed):
-    calls = [Call("add", "", ONE, outcome=outcome, answer=ONE)]
+    calls = [Call("add", "", ONE, outcome=outcome, result=ONE)]
     replays = [Replay([Change("add", "", ONE)] * times) for times in range(3)]
-    assert [at for at in range(3) if not list(stock_log.disagreements(calls, replays[at]))] == allowed
+    assert [at for at in range(3) if not list(stock_log.inconsistencies(calls, replays[at]))] == allowed
 
 
 @pytest.mark.parametrize(
     ("call", "wrong"),
     [
-        (Call("reserve", "a", ONE, outcome=DONE, answer={"chair": 7}), "other counts than the log"),
-        (Call("confirm", "a", outcome="OrderEnded", answer="expired"), "was told that it has expired"),
-        (Call("cancel", "a", outcome=DONE, answer=True), "is in the log 0 times"),
-        (Call("extend", "a", outcome=DONE, ended=1), "is in the log 0 times"),
+        (Call("reserve", "a", ONE, outcome=DONE, result={"chair": 7}), "other counts than the log"),
+        (Call("confirm", "a", outcome="OrderEnded", result="expired"), "was told that it has expired"),
+        (Call("cancel", "a", outcome=DONE, result=True), "is in the log 0 times"),
+        (Call("extend", "a", outcome=DONE, end_index=1), "is in the log 0 times"),
     ],
 )
 def test_answers_that_the_log_contradicts(call, wrong):
-    killed = [Call("add", "", ADD.cart), Call("reserve", "a", ONE), Call("confirm", "a", begun=2)]
-    (found,) = stock_log.disagreements([*killed, call], Replay([ADD, RESERVE, CONFIRM]))
+    killed = [Call("add", "", ADD.cart), Call("reserve", "a", ONE), Call("confirm", "a", start_index=2)]
+    (found,) = stock_log.inconsistencies([*killed, call], Replay([ADD, RESERVE, CONFIRM]))
     assert wrong in found
 
 
@@ -190,24 +192,27 @@ def test_a_reset_forgets_purchases_but_not_reservations():
     replay = Replay(
         [ADD, bought, held, Change("reset_limits", "", {}), Change("refund", "a", ONE, "limited 1")]
     )
-    assert (replay.wrong, replay.share("limited 1", "chair")) == ([], 2)
+    assert (replay.violations, replay.limit_usage("limited 1", "chair")) == ([], 2)
 
 
-@pytest.mark.parametrize(("begun", "allowed"), [(2, [0, 9]), (4, [9])])
-def test_a_read_sees_each_change_that_has_ended_before_it(begun, allowed):
-    cart = {HOT[0]: 9}
-    add = Call("add", "a", cart, outcome=DONE, begun=1, ended=3)
+@pytest.mark.parametrize(("start_index", "allowed"), [(2, [0, 9]), (4, [9])])
+def test_a_read_sees_each_change_that_has_ended_before_it(start_index, allowed):
+    cart = {HOT_ARTICLES[0]: 9}
+    add = Call("add", "a", cart, outcome=DONE, start_index=1, end_index=3)
     replay = Replay([Change("add", "a", cart)])
-    reads = [Call("available", cart=cart, outcome=DONE, answer=n, begun=begun, ended=5) for n in range(12)]
-    assert [read.answer for read in reads if not list(misreadings([add, read], replay))] == allowed
+    reads = [
+        Call("available", cart=cart, outcome=DONE, result=n, start_index=start_index, end_index=5)
+        for n in range(12)
+    ]
+    assert [read.result for read in reads if not list(inconsistent_reads([add, read], replay))] == allowed
 
 
-def told(event, outcome=DONE, answer=None, **arguments):
-    return Call(event, "a", outcome=outcome, answer=answer, **arguments)
+def told(event, outcome=DONE, result=None, **arguments):
+    return Call(event, "a", outcome=outcome, result=result, **arguments)
 
 
 def in_turn(*calls):
-    return [replace(call, begun=2 * at, ended=2 * at + 1) for at, call in enumerate(calls)]
+    return [replace(call, start_index=2 * at, end_index=2 * at + 1) for at, call in enumerate(calls)]
 
 
 SOLD = told("take", cart={"chair": 2})
@@ -219,10 +224,10 @@ EXPIRED = told("confirm", "OrderEnded", "expired")
 @pytest.mark.parametrize(
     ("calls", "is_possible"),
     [
-        ([SOLD, told("release", answer=False), told("cancel", answer=True)], True),
-        ([SOLD, told("release", answer=True)], False),
-        ([SOLD, REFUNDED, REFUNDED, told("order", answer=["a", "sold", ONE])], True),
-        ([SOLD, REFUNDED, REFUNDED, told("order", answer=["a", "cancelled", {}])], False),
+        ([SOLD, told("release", result=False), told("cancel", result=True)], True),
+        ([SOLD, told("release", result=True)], False),
+        ([SOLD, REFUNDED, REFUNDED, told("order", result=["a", "sold", ONE])], True),
+        ([SOLD, REFUNDED, REFUNDED, told("order", result=["a", "cancelled", {}])], False),
         ([HELD, REFUNDED], False),
         ([HELD, EXPIRED], False),
         ([HELD, told("extend", "OutcomeUnknown", ttl=0.2), EXPIRED], True),
@@ -231,24 +236,24 @@ EXPIRED = told("confirm", "OrderEnded", "expired")
             [
                 HELD,
                 told("change", "OutOfStock", cart=SOLD.cart),
-                told("order", answer=["a", "reserved", ONE]),
+                told("order", result=["a", "reserved", ONE]),
             ],
             True,
         ),
-        ([HELD, told("change", cart=SOLD.cart), told("order", answer=["a", "reserved", ONE])], False),
-        ([told("take", "OutOfStock", cart=ONE), told("order", answer=["a", "sold", ONE])], False),
-        ([told("release", answer=False), HELD], False),
-        ([SOLD, replace(SOLD, answer=ONE)], False),
+        ([HELD, told("change", cart=SOLD.cart), told("order", result=["a", "reserved", ONE])], False),
+        ([told("take", "OutOfStock", cart=ONE), told("order", result=["a", "sold", ONE])], False),
+        ([told("release", result=False), HELD], False),
+        ([SOLD, replace(SOLD, result=ONE)], False),
     ],
 )
 def test_what_an_order_may_be_told(calls, is_possible):
-    assert len(list(impossible_orders(in_turn(*calls)))) == (0 if is_possible else 1)
+    assert len(list(non_linearizable_orders(in_turn(*calls)))) == (0 if is_possible else 1)
 
 
 def test_calls_that_overlap_may_take_effect_in_either_sequence():
-    unknown = told("order", begun=2, ended=3)
-    assert list(impossible_orders([replace(SOLD, ended=4), unknown])) == []
-    assert list(impossible_orders([replace(SOLD, ended=1), unknown])) != []
+    unknown = told("order", start_index=2, end_index=3)
+    assert list(non_linearizable_orders([replace(SOLD, end_index=4), unknown])) == []
+    assert list(non_linearizable_orders([replace(SOLD, end_index=1), unknown])) != []
 
 
 @pytest.mark.parametrize(
@@ -256,15 +261,15 @@ def test_calls_that_overlap_may_take_effect_in_either_sequence():
 )
 def test_a_ticket_tells_how_often_a_sale_was_made(outcome, allowed):
     calls = [
-        Call("add", "a", {HOT[0]: 9, "ticket a": TICKETS}, outcome=DONE),
-        Call("take", "", {HOT[0]: 2, "ticket a": 1}, outcome=outcome),
+        Call("add", "a", {HOT_ARTICLES[0]: 9, "ticket a": MARKER_QUANTITY}, outcome=DONE),
+        Call("take", "", {HOT_ARTICLES[0]: 2, "ticket a": 1}, outcome=outcome),
     ]
-    shelves = [{HOT[0]: 9 - 2 * times, "ticket a": TICKETS - times} for times in range(3)]
-    assert [at for at in range(3) if not list(missing_goods(calls, shelves[at], {}))] == allowed
-    assert list(missing_goods(calls, shelves[allowed[0]], {HOT[0]: 1})) != []
+    shelves = [{HOT_ARTICLES[0]: 9 - 2 * times, "ticket a": MARKER_QUANTITY - times} for times in range(3)]
+    assert [at for at in range(3) if not list(count_mismatches(calls, shelves[at], {}))] == allowed
+    assert list(count_mismatches(calls, shelves[allowed[0]], {HOT_ARTICLES[0]: 1})) != []
 
 
-@pytest.mark.parametrize("name", STOCK_MISTAKES)
+@pytest.mark.parametrize("name", STOCK_MUTANTS)
 def test_each_mistake_of_a_stock_finds_its_place_in_the_scripts(name):
     """A mistake asserts that the text which it replaces is there."""
-    assert list(STOCK_MISTAKES[name]())
+    assert list(STOCK_MUTANTS[name]())

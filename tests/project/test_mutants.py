@@ -46,7 +46,7 @@ def test_sample(engine_kind, request):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("body", "objection"),
+    ("body", "why_not_killed"),
     [
         ("assert False", None),
         ("assert engine_kind == 'pure'", "survived on pure"),
@@ -60,8 +60,8 @@ def test_sample(engine_kind, request):
     ],
 )
 def test_only_an_ordinary_failure_on_both_engines_is_a_kill(
-    tmp_path: Path, body: str, objection: str | None
+    tmp_path: Path, body: str, why_not_killed: str | None
 ) -> None:
     (tmp_path / "test_sample.py").write_text(SAMPLE.format(body))
-    found = run_pytest(tmp_path).objection()
-    assert found is None if objection is None else str(found).startswith(objection), found
+    found = run_pytest(tmp_path).why_not_killed()
+    assert found is None if why_not_killed is None else str(found).startswith(why_not_killed), found

@@ -25,10 +25,10 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def bench(options, before="", status=0, peers=False, env=None):
-    """Run the code ``before``, then the command, and check its status. Installs peers only on request."""
-    code = ("" if peers else WITHOUT_PEERS) + FEW_WORKERS + before + MAIN
-    done = subprocess.run(
+def bench(options, setup="", status=0, peers=False, env=None):
+    """Run the ``setup`` code, then the command, and check its exit status. Installs peers only on request."""
+    code = ("" if peers else WITHOUT_PEERS) + FEW_WORKERS + setup + MAIN
+    result = subprocess.run(
         [sys.executable, "-c", code, *options.split()],
         cwd=ROOT,
         env={**os.environ, **(env or {})},
@@ -37,31 +37,33 @@ def bench(options, before="", status=0, peers=False, env=None):
         timeout=300 * SLACK,
         check=False,
     )
-    assert done.returncode == status, done.stdout + done.stderr
-    return done
+    assert result.returncode == status, result.stdout + result.stderr
+    return result
 
 
-def figures(options, **how):
-    """The JSON of a run: rows by name, in tables by title. The printed report must have all of them."""
-    done = bench(f"{options} --json -", **how)
+def bench_json(options, **kwargs):
+    """Run the command, and return its JSON as ``{table title: {row name: row}}``. Checks that the printed
+    report has the same tables and rows.
+    """
+    result = bench(f"{options} --json -", **kwargs)
     tables = {}
-    for table in json.loads(done.stdout)["scenarios"]:
+    for table in json.loads(result.stdout)["scenarios"]:
         rows = tables[table["title"].partition(" (")[0]] = {row["row"]: row for row in table["rows"]}
-        assert all(f"| {name} " in done.stderr for name in (table["title"], *rows))
+        assert all(f"| {name} " in result.stderr for name in (table["title"], *rows))
     return tables
 
 
-def printed(done):
-    """The printed tables by title, their rows by name, and the cells of these by heading."""
+def printed_tables(result):
+    """Parse the printed report into ``{table title: {row name: {heading: cell}}}``."""
     tables = {}
-    for block in done.stdout.split("\n\n"):
+    for block in result.stdout.split("\n\n"):
         if block.startswith("| "):
-            heads, _, *rows = (
+            headings, _, *rows = (
                 [cell.strip() for cell in line.split("|")[1:-1]] for line in block.splitlines()
             )
-            tables[heads[0]] = {row[0]: dict(zip(heads[1:], row[1:], strict=True)) for row in rows}
+            tables[headings[0]] = {row[0]: dict(zip(headings[1:], row[1:], strict=True)) for row in rows}
     return tables
 
 
-def number(cell):
+def parse_number(cell):
     return float(cell.split()[0].replace(",", ""))

@@ -9,24 +9,24 @@ import pytest
 
 from bench.__main__ import main
 from bench.usage.lock_patterns import MAX_RATIO_TO_PLAIN
-from tests.long.benchmark.helpers import ROOT, bench, figures, printed
+from tests.long.benchmark.helpers import ROOT, bench, bench_json, printed_tables
 from tests.support import databases, redisson, zookeeper
 from tests.support.ports import free_port
 
 ENGINES = "native", "pure"
-SHORT = "--passes 1 --seconds 0.01"
+SHORT_RUN = "--passes 1 --seconds 0.01"
 ONE_ROW = r"--rows ^a.new.lock.each.time:.with.Lock\(client,.name\)$"
 
 
-def measured(rows):
+def measured_rows(rows):
     return {name: row for name, row in rows.items() if "missing" not in row}
 
 
-def test_cycles(tmp_path):
-    done = bench(f"--passes 1 --cycles 1 --json {tmp_path}/figures.json")
+def test_default_run_reports_percentiles_and_ratios_for_each_scenario(tmp_path):
+    result = bench(f"--passes 1 --cycles 1 --json {tmp_path}/figures.json")
     written = json.loads((tmp_path / "figures.json").read_text())
     assert set(written["head"]) == {"date", "machine", "python", "redbolt", "peers", "servers", "command"}
-    assert [*printed(done)] == [table["title"] for table in written["scenarios"]]
+    assert [*printed_tables(result)] == [table["title"] for table in written["scenarios"]]
     tables = {table["title"].partition(" (")[0]: table["rows"] for table in written["scenarios"]}
     threads = [f"{count} threads, a new lock each time" for count in (8, 64, 256)]
     assert {"a new lock each time", "making a lock", *threads, "import"} < set(tables)
@@ -44,46 +44,46 @@ def test_cycles(tmp_path):
             assert row.get("floor") == row.get("baseline")
     targets = [target for rows in tables.values() for row in rows for target in row.get("targets", ())]
     assert {frozenset(target) for target in targets} == {frozenset({"target", "measured", "met"})}
-    assert not any(target["target"] in done.stdout for target in targets)
+    assert not any(target["target"] in result.stdout for target in targets)
 
 
-def test_usage_of_one_row_with_its_targets():
-    [rows] = printed(bench(f"usage {SHORT} --targets {ONE_ROW}")).values()
+def test_usage_prints_the_selected_row_with_its_peers_and_targets():
+    [rows] = printed_tables(bench(f"usage {SHORT_RUN} --targets {ONE_ROW}")).values()
     assert [*rows] == ["C baseline", "redis-py: with client.lock(name)", "with Lock(client, name)"]
     assert "x as fast: " in rows["with Lock(client, name)"]["targets and notes"]
 
 
-def test_usage_compares_other_lines_with_a_plain_block():
-    tables = figures(f"usage {SHORT} --rows ^a.new.lock.each.time:")
+def test_usage_compares_lock_variants_with_a_plain_with_block():
+    tables = bench_json(f"usage {SHORT_RUN} --rows ^a.new.lock.each.time:")
     [rows] = tables.values()
     assert {name for name, row in rows.items() if "of_plain" in row} == set(MAX_RATIO_TO_PLAIN)
     assert rows["a refused attempt"]["peer"] == "redis-py: a refused attempt"
 
 
 @pytest.mark.parametrize("peers", [False, pytest.param(True, marks=pytest.mark.peers)])
-def test_usage_of_rate_limiters(peers):
-    [rows] = figures(f"usage {SHORT} --rows RateLimiter", peers=peers).values()
-    assert (len(rows), len(measured(rows))) == (5, 5 if peers else 2)
-    assert all(row["p50_us"] > 0 for row in measured(rows).values())
+def test_usage_measures_rate_limiters_with_and_without_peers(peers):
+    [rows] = bench_json(f"usage {SHORT_RUN} --rows RateLimiter", peers=peers).values()
+    assert (len(rows), len(measured_rows(rows))) == (5, 5 if peers else 2)
+    assert all(row["p50_us"] > 0 for row in measured_rows(rows).values())
     assert len(rows["redbolt RateLimiter, native"]["targets"]) == peers
 
 
-def test_a_plot_gets_every_cycle(tmp_path):
+def test_plot_receives_the_duration_of_every_cycle(tmp_path):
     """A script stands in for matplotlib, which would have to be installed."""
     (tmp_path / "draw.py").write_text("import sys; open(sys.argv[1], 'w').write(sys.stdin.read())")
-    before = f"""
+    setup = f"""
 import pathlib, sys
 from bench.harness import report
 environments.python, report.DRAW_SCRIPT = lambda name: sys.executable, pathlib.Path("{tmp_path}/draw.py")
 """
-    bench(f"usage --passes 1 --cycles 2 --plot {tmp_path}/plot.svg", before)
+    bench(f"usage --passes 1 --cycles 2 --plot {tmp_path}/plot.svg", setup)
     [panel] = json.loads((tmp_path / "plot.svg").read_text())["panels"]
     cycles = {row["row"]: len(row["took_ns"]) for row in panel["rows"]}
     assert cycles["C baseline"] == cycles["with Lock(client, name)"] == 2
 
 
-def test_asyncio():
-    tables = figures(f"--asyncio cycles tasks --quick {SHORT} --engine pure")
+def test_asyncio_option_measures_only_the_selected_scenarios_and_engine():
+    tables = bench_json(f"--asyncio cycles tasks --quick {SHORT_RUN} --engine pure")
     assert [*tables] == ["asyncio, one node", "asyncio, 5 nodes", "asyncio, 100 tasks on 100 keys, one node"]
     for rows, lock in zip(tables.values(), ("Lock", "RedLock", "Lock"), strict=True):
         assert rows[f"redbolt {lock}, pure, asyncio"]["p50_us"] > 0
@@ -92,47 +92,49 @@ def test_asyncio():
 
 
 @pytest.mark.parametrize("java", [False, pytest.param(True, marks=pytest.mark.peers)])
-def test_types(java):
-    if java and (why := redisson.missing()):
-        pytest.skip(why)
-    hidden = "from bench.cycles import lock_types; lock_types.missing = lambda: 'no Java'"
-    one, several = figures(f"--types --quick {SHORT}", before="" if java else hidden).values()
+def test_types_option_compares_with_redisson_only_if_java_is_installed(java):
+    if java and (reason := redisson.missing()):
+        pytest.skip(reason)
+    hide_java = "from bench.cycles import lock_types; lock_types.missing = lambda: 'no Java'"
+    single_node, multi_node = bench_json(
+        f"--types --quick {SHORT_RUN}", setup="" if java else hide_java
+    ).values()
     for engine in ENGINES:
-        assert one[f"redbolt FairLock, {engine}"]["of_lock"]["median"] > 0
-        assert ("speed_redisson" in one[f"redbolt FairLock, {engine}"]) == java
-        assert several[f"redbolt ReentrantRedLock, {engine}"]["p50_us"] > 0
+        assert single_node[f"redbolt FairLock, {engine}"]["of_lock"]["median"] > 0
+        assert ("speed_redisson" in single_node[f"redbolt FairLock, {engine}"]) == java
+        assert multi_node[f"redbolt ReentrantRedLock, {engine}"]["p50_us"] > 0
 
 
 @pytest.mark.peers
-def test_sql():
+def test_sql_option_measures_redbolt_and_sqlalchemy_dlock():
     databases.program("initdb", "postgresql")
     databases.program("mariadbd", "mariadb-server")
-    tables = figures(f"--sql {SHORT}", peers=True)
+    tables = bench_json(f"--sql {SHORT_RUN}", peers=True)
     for name in ("redbolt Lock", "sqlalchemy-dlock"):
         assert all(rows[name]["ratio"]["median"] > 0 for rows in tables.values())
 
 
 @pytest.mark.peers
-def test_zookeeper():
-    if why := zookeeper.missing():
-        pytest.skip(why)
-    [rows] = figures(f"--zookeeper {SHORT}").values()
+def test_zookeeper_option_measures_redbolt_and_kazoo():
+    if reason := zookeeper.missing():
+        pytest.skip(reason)
+    [rows] = bench_json(f"--zookeeper {SHORT_RUN}").values()
     for name in ("redbolt RedLock, native", "ZooKeeper Lock, 3 servers", "kazoo Lock, 1 server"):
         assert rows[name]["p50_us"] > 0
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-def test_ways():
-    ways, far = figures(f"--ways {SHORT}").values()
-    assert ways["redbolt over TLS, native"]["speed_redis_py"]["median"] > 0
-    assert ways["redbolt by cluster://"]["of_lock"]["median"] > 0
-    assert far["RedLock on 5, far away"]["p50_us"] > 0
+def test_ways_option_measures_tls_cluster_and_remote_connections():
+    connection_modes, remote = bench_json(f"--ways {SHORT_RUN}").values()
+    assert connection_modes["redbolt over TLS, native"]["speed_redis_py"]["median"] > 0
+    assert connection_modes["redbolt by cluster://"]["of_lock"]["median"] > 0
+    assert remote["RedLock on 5, far away"]["p50_us"] > 0
 
 
 @pytest.mark.parametrize(("between", "nodes"), [("threads", "5 nodes"), ("processes", "1 node")])
-def test_handoff(between, nodes):
-    tables = figures(f"handoff --passes 1 --samples 2 --seconds 3 --between {between} --nodes {nodes[0]}")
-    rows = measured(tables.pop(f"hand-off between {between}, {nodes}"))
+def test_handoff_command_reports_latency_for_both_engines(between, nodes):
+    tables = bench_json(f"handoff --passes 1 --samples 2 --seconds 3 --between {between} --nodes {nodes[0]}")
+    rows = measured_rows(tables.pop(f"hand-off between {between}, {nodes}"))
     assert not tables
     assert sum(name.startswith("redbolt ") for name in rows) == len(ENGINES)
     for row in rows.values():
@@ -141,38 +143,39 @@ def test_handoff(between, nodes):
         assert row["baseline"]["median"] > 0
 
 
-def test_renew():
-    held, *cycles = figures("renew --leases 20 --lease 3 --seconds 4.5 --passes 1 --slice 0.02").values()
+def test_renew_command_renews_every_lease_and_loses_none():
+    held, *cycles = bench_json("renew --leases 20 --lease 3 --seconds 4.5 --passes 1 --slice 0.02").values()
     for row in (held[f"redbolt RedLock, {engine}"] for engine in ENGINES):
         assert (row["leases"], row["lost"]) == (20, 0)
         assert row["least"] >= 2
     assert [sum(row["p50_us"] > 0 for row in rows.values()) for rows in cycles] == [4, 4]
 
 
-def test_micro():
-    """The programs of `make bench-micro` still fit the code that they measure."""
+def test_microbenchmarks_run_without_errors():
+    """The benchmarks of `make bench-micro` still match the code that they measure."""
     command = [sys.executable, "-m", "pytest", "bench/micro", "--benchmark-disable", "-pno:cacheprovider"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout
 
 
-def test_a_row_that_fails_is_reported_beside_the_others():
-    before = "from bench.baselines.baseline import Baseline; Baseline.run = lambda *arguments: 1 // 0"
-    [rows] = printed(bench(f"usage {SHORT} {ONE_ROW}", before, 1)).values()
+def test_failing_row_is_reported_and_other_rows_are_still_measured():
+    setup = "from bench.baselines.baseline import Baseline; Baseline.run = lambda *arguments: 1 // 0"
+    [rows] = printed_tables(bench(f"usage {SHORT_RUN} {ONE_ROW}", setup, 1)).values()
     assert "ZeroDivisionError" in rows["C baseline"]["notes"]
     assert rows["with Lock(client, name)"]["p50 us"]
 
 
 @pytest.mark.parametrize(
-    "command", [f"--asyncio cycles {SHORT}", "stock --peers", f"handoff --peers {SHORT}", "renew --peers"]
+    "command",
+    [f"--asyncio cycles {SHORT_RUN}", "stock --peers", f"handoff --peers {SHORT_RUN}", "renew --peers"],
 )
-def test_a_missing_peer_ends_a_full_run(command):
-    done = bench(command, status=1)
-    assert done.stderr.endswith(": no network\n")
-    assert not done.stdout
+def test_full_run_fails_if_a_peer_library_is_missing(command):
+    result = bench(command, status=1)
+    assert result.stderr.endswith(": no network\n")
+    assert not result.stdout
 
 
-def test_a_server_that_does_not_answer_is_named_without_its_password(capsys):
+def test_unreachable_server_is_reported_without_its_password(capsys):
     port = free_port()
     assert main(["--nodes", f"redis://:secret@127.0.0.1:{port}"]) == 1
     error = capsys.readouterr().err
@@ -181,7 +184,7 @@ def test_a_server_that_does_not_answer_is_named_without_its_password(capsys):
 
 
 @pytest.mark.parametrize(
-    ("options", "why"),
+    ("options", "reason"),
     [
         ("--passes 0", "must be above 0"),
         ("--seconds inf", "finite"),
@@ -198,7 +201,7 @@ def test_a_server_that_does_not_answer_is_named_without_its_password(capsys):
         ("renew --lease 10 --seconds 1", "--seconds must be at least"),
     ],
 )
-def test_bad_options_are_refused(options, why, capsys):
+def test_invalid_options_exit_with_a_usage_error(options, reason, capsys):
     with pytest.raises(SystemExit, match="2"):
         main(options.split())
-    assert why in capsys.readouterr().err
+    assert reason in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``python -m bench.manual`` puts each figure into its place in the READMEs and in the manual."""
+"""``python -m bench.manual`` writes the measured figures into the READMEs and the manual."""
 
 import json
 import re
@@ -9,11 +9,11 @@ import pytest
 
 from bench import manual
 from bench.overview import readme_figures
-from tests.long.benchmark.results import overview, write_results
+from tests.long.benchmark.fake_results import overview, write_results
 
 PAGES = *manual.READMES, manual.PERFORMANCE
-RESULT = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
-"""How prose would state a result."""
+RESULT_IN_PROSE = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
+"""Matches a benchmark result that is stated in prose."""
 
 
 def read(folder, page):
@@ -40,14 +40,14 @@ def folder(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def rewritten(folder):
+def rewritten_folder(folder):
     manual.write_pages(folder)
     return folder
 
 
 @pytest.mark.parametrize("page", manual.READMES)
-def test_a_run_gives_a_readme_its_figures(page, rewritten):
-    [table] = readme_figures.SPEED_TABLE.findall(read(rewritten, page))
+def test_readme_speed_table_is_filled_with_the_measured_figures(page, rewritten_folder):
+    [table] = readme_figures.SPEED_TABLE.findall(read(rewritten_folder, page))
 
     assert [row.strip("| ").split(" | ")[2:] for row in table.splitlines()] == [
         ["redlock-py: 9,043 µs", "1,856 µs", "4.9x"],
@@ -60,8 +60,8 @@ def test_a_run_gives_a_readme_its_figures(page, rewritten):
     ]
 
 
-def test_a_run_leaves_no_old_figure_in_the_manual(rewritten):
-    old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten))
+def test_every_table_of_the_manual_gets_new_figures_and_keeps_its_headings(rewritten_folder):
+    old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten_folder))
 
     assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
@@ -72,45 +72,47 @@ def test_workers_table_takes_every_cell_from_the_workers_run(folder):
 
 
 @pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
-def test_the_method_says_that_all_figures_are_from_one_run(is_optimised, build, folder, monkeypatch):
+def test_method_section_states_the_date_machine_and_build_of_the_run(
+    is_optimised, build, folder, monkeypatch
+):
     monkeypatch.setattr(manual, "is_optimised", lambda: is_optimised)
 
     manual.write_pages(folder)
 
-    said = " ".join(manual.METHOD_PARAGRAPH.search(read(folder, manual.PERFORMANCE))[0].split())
-    assert said.startswith("All figures on this page and in the README were measured on 2026-12-31: Intel")
-    assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in said
+    origin = " ".join(manual.METHOD_PARAGRAPH.search(read(folder, manual.PERFORMANCE))[0].split())
+    assert origin.startswith("All figures on this page and in the README were measured on 2026-12-31: Intel")
+    assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in origin
 
 
-def test_a_run_of_the_overview_keeps_the_tables_and_says_that_they_are_older(rewritten, monkeypatch):
-    whole = read(rewritten, manual.PERFORMANCE)
-    monkeypatch.setattr(manual, "ROOT", rewritten)
+def test_overview_only_run_keeps_the_other_tables_and_their_date(rewritten_folder, monkeypatch):
+    full_run_page = read(rewritten_folder, manual.PERFORMANCE)
+    monkeypatch.setattr(manual, "ROOT", rewritten_folder)
     monkeypatch.setattr(manual, "describe_run", lambda: "on another day.")
     monkeypatch.setattr(manual, "tables", Mock(side_effect=AssertionError("they were not measured")))
 
     for _ in range(2):
-        manual.write_pages(rewritten, only_overview=True)
+        manual.write_pages(rewritten_folder, only_overview=True)
 
-    page = read(rewritten, manual.PERFORMANCE)
-    assert manual.TABLE.findall(page) == manual.TABLE.findall(whole)
-    said = " ".join(manual.METHOD_PARAGRAPH.search(page)[0].split())
-    assert "measured on another day. All other figures were measured on 2026-12-31: Intel" in said
+    page = read(rewritten_folder, manual.PERFORMANCE)
+    assert manual.TABLE.findall(page) == manual.TABLE.findall(full_run_page)
+    origin = " ".join(manual.METHOD_PARAGRAPH.search(page)[0].split())
+    assert "measured on another day. All other figures were measured on 2026-12-31: Intel" in origin
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_prose_stays_and_states_no_result(page, rewritten):
+def test_prose_is_not_rewritten_and_contains_no_benchmark_result(page, rewritten_folder):
     old = prose(read(manual.ROOT, page))
 
-    assert prose(read(rewritten, page)) == old
-    assert RESULT.findall(old) == []
+    assert prose(read(rewritten_folder, page)) == old
+    assert RESULT_IN_PROSE.findall(old) == []
 
 
-def test_rewritten_pages_can_be_rewritten_again(rewritten, tmp_path, monkeypatch):
-    monkeypatch.setattr(manual, "ROOT", rewritten)
+def test_rewriting_the_pages_is_idempotent(rewritten_folder, tmp_path, monkeypatch):
+    monkeypatch.setattr(manual, "ROOT", rewritten_folder)
 
     manual.write_pages(tmp_path)
 
-    assert [read(tmp_path, page) for page in PAGES] == [read(rewritten, page) for page in PAGES]
+    assert [read(tmp_path, page) for page in PAGES] == [read(rewritten_folder, page) for page in PAGES]
 
 
 @pytest.mark.peers
@@ -123,13 +125,15 @@ def test_a_run_writes_the_pages_and_both_plots(folder):
     assert all("9,043" in read(folder, page) for page in manual.READMES)
 
 
-@pytest.mark.parametrize("theirs", [1 / 3, 1, 3])
-@pytest.mark.parametrize("ours", [1 / 3, 1, 3])
-def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
+@pytest.mark.parametrize("peer_factor", [1 / 3, 1, 3])
+@pytest.mark.parametrize("redbolt_factor", [1 / 3, 1, 3])
+def test_plot_bars_have_a_minimum_length_and_are_to_scale_or_marked_as_truncated(peer_factor, redbolt_factor):
     results = overview()
     for section in results["sections"]:
         for row in section["rows"]:
-            row["value"] = row["value"] and row["value"] * (ours if row["kind"] == "ours" else theirs)
+            row["value"] = row["value"] and row["value"] * (
+                redbolt_factor if row["kind"] == "ours" else peer_factor
+            )
             row["text"] = str(row["value"])
 
     for panel in readme_figures.panels(results):
@@ -143,7 +147,7 @@ def test_no_bar_is_a_sliver_and_each_is_to_scale_or_marked(theirs, ours):
             assert bar["is_cut"] == (length > 1.000001)
 
 
-def test_the_plot_names_redbolt_at_its_bars_and_leaves_out_a_row_that_did_not_run():
+def test_plot_labels_redbolt_bars_and_omits_unmeasured_rows():
     results = overview()
     readme_figures.section(results, readme_figures.LOCK_SALES)["rows"][1]["value"] = None
 
@@ -156,8 +160,8 @@ def test_the_plot_names_redbolt_at_its_bars_and_leaves_out_a_row_that_did_not_ru
     assert stock == ["Lua script", "redbolt Stock.take"]
 
 
-def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):
-    found = {
+def test_usage_tables_omit_the_speedup_of_a_plain_lock(monkeypatch):
+    rows = {
         "C baseline": {"p50_us": 10},
         "redis-py": {"p50_us": 80},
         manual.PLAIN_LOCK: {"p50_us": 20, "peer": "redis-py"},
@@ -166,7 +170,7 @@ def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):
         "redis-py: sale": {"p50_us": 150},
         "sale": {"p50_us": 75, "peer": "redis-py: sale"},
     }
-    monkeypatch.setattr(manual, "rows", lambda run, title: found)
+    monkeypatch.setattr(manual, "rows", lambda run, title: rows)
 
     variants, others = (table.splitlines()[2:] for table in manual.usage_tables())
 
@@ -175,10 +179,10 @@ def test_the_tables_of_uses_do_not_repeat_the_gain_of_a_plain_lock(monkeypatch):
 
 
 @pytest.mark.parametrize(("figure", "speed"), [("p50_us", "4.0"), ("sales", "0.2")])
-def test_a_ratio_follows_from_the_numbers_beside_it(figure, speed):
-    found = {"theirs": {figure: 400.2}, "ours": {figure: 99.6, "peer": "theirs"}}
+def test_speed_ratio_matches_the_rounded_figures_in_the_table(figure, speed):
+    rows = {"theirs": {figure: 400.2}, "ours": {figure: 99.6, "peer": "theirs"}}
 
-    table = manual.speeds(("row", "figure", "speed"), found, found, figure)
+    table = manual.speeds(("row", "figure", "speed"), rows, rows, figure)
 
     assert table.splitlines()[2:] == ["| theirs | 400 |  |", f"| ours | 100 | {speed} |"]
 

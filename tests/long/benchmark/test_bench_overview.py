@@ -1,4 +1,4 @@
-"""The screen of ``make bench``."""
+"""The overview that ``make bench`` prints."""
 
 import json
 import subprocess
@@ -11,8 +11,8 @@ from tests.long.benchmark.helpers import bench
 from tests.support.clients import raw
 from tests.support.ports import free_port
 
-SHORT = "overview --seconds 0.4"
-ONE_PASS = """
+SHORT_RUN = "overview --seconds 0.4"
+ONE_PASS_PROGRAM = """
 import json, sys, redis
 from bench.switch import occasional
 occasional.ROWS = (occasional.LOCK,)
@@ -23,11 +23,11 @@ occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list(
 
 
 def test_overview_fits_in_60_lines_of_100_columns():
-    lines = bench(SHORT).stdout.splitlines()
+    lines = bench(SHORT_RUN).stdout.splitlines()
 
     assert 25 < len(lines) <= 60
     assert max(map(len, lines)) <= 100
-    assert all(place in "".join(lines) for place in ("on loopback", "+0.5 ms RTT"))
+    assert all(network in "".join(lines) for network in ("on loopback", "+0.5 ms RTT"))
     for title, names in {
         "Workers that lock every 3 seconds, +0.5 ms RTT": ["redis-py", "after install()", "Lock"],
         "Uncontended RedLock on 5 servers, +0.5 ms RTT": ["redlock-py", "RedLock"],
@@ -37,16 +37,16 @@ def test_overview_fits_in_60_lines_of_100_columns():
 
 
 def test_nested_blocks_report_22_round_trips_by_default_and_2_unconfirmed():
-    [section] = json.loads(bench(f"{SHORT} --rows nested --json -").stdout)["sections"]
+    [section] = json.loads(bench(f"{SHORT_RUN} --rows nested --json -").stdout)["sections"]
 
     assert section["id"] == "nested-blocks"
-    trips = {row["name"]: row["text"].partition("; ")[2] for row in section["rows"]}
-    assert trips == {"default": "22 trips", "confirm_reentry=False": "2 trips"}
+    round_trips = {row["name"]: row["text"].partition("; ")[2] for row in section["rows"]}
+    assert round_trips == {"default": "22 trips", "confirm_reentry=False": "2 trips"}
     assert [bool(row["verdict"]) for row in section["rows"]] == [False, True]
 
 
 def test_progress_names_each_section_when_stderr_is_a_pipe():
-    assert bench(f"{SHORT} --rows loopback").stderr.splitlines() == [
+    assert bench(f"{SHORT_RUN} --rows loopback").stderr.splitlines() == [
         "bench: measuring 1/2: uncontended lock on loopback",
         "bench: measuring 2/2: uncontended RedLock on loopback",
     ]
@@ -56,10 +56,10 @@ def test_filter_that_matches_no_section_lists_the_sections():
     assert "sales under a RedLock" in bench("overview --rows nothing", status=1).stderr
 
 
-def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
+def test_overview_leaves_the_keys_on_a_user_server_unchanged(valkey):
     raw(valkey, "SET", "theirs", "1")
 
-    sections = json.loads(bench(f"{SHORT} --nodes {valkey.url} --json -").stdout)["sections"]
+    sections = json.loads(bench(f"{SHORT_RUN} --nodes {valkey.url} --json -").stdout)["sections"]
 
     assert [bool(section["rows"]) for section in sections] == [True, True, True, False, True, True, True]
     assert {len(row["per_pass"]) for each in sections[-3:] for row in each["rows"] if row["value"]} == {5}
@@ -67,12 +67,14 @@ def test_it_leaves_the_server_of_a_user_as_it_was(valkey):
 
 
 def test_the_connections_of_occasional_workers_stay_open_and_idle(valkey):
-    output = subprocess.check_output([sys.executable, "-c", ONE_PASS, valkey.url], cwd=ROOT, timeout=120)
+    output = subprocess.check_output(
+        [sys.executable, "-c", ONE_PASS_PROGRAM, valkey.url], cwd=ROOT, timeout=120
+    )
 
     assert max(int(each["idle"]) for each in json.loads(output) if each["name"] == "worker") >= 2
 
 
-def test_a_server_that_cannot_be_reached_is_one_line():
+def test_unreachable_server_gives_a_one_line_error():
     url = f"redis://127.0.0.1:{free_port()}"
 
     [line] = bench(f"--quick --nodes {url}", status=1).stderr.splitlines()
@@ -90,4 +92,4 @@ redbolt.ReentrantLock.__enter__ = refuse
 
 @pytest.mark.gate
 def test_exit_code_is_1_if_rows_fail():
-    assert "2 of redbolt's rows failed" in bench(f"{SHORT} --rows nested", FAILING_LOCKS, status=1).stderr
+    assert "2 of redbolt's rows failed" in bench(f"{SHORT_RUN} --rows nested", FAILING_LOCKS, status=1).stderr

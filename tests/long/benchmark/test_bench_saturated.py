@@ -1,4 +1,4 @@
-"""The figures of the tables of threaded workers."""
+"""The statistics that the benchmark computes for threads on a saturated lock."""
 
 import pytest
 
@@ -6,16 +6,16 @@ from bench.workers.saturated import slice_figures
 from bench.workers.shop import Hold
 
 
-def test_a_perfect_queue_has_a_tail_of_one():
+def test_perfect_fifo_queue_has_a_tail_latency_ratio_of_one():
     holds = [Hold(second - 3, second, second + 1) for second in range(100)]
     assert slice_figures([holds[buyer::4] for buyer in range(4)], 10, 90) == (1, 3000, 1, 1)
 
 
-def test_the_share_compares_the_slowest_thread_with_the_fastest():
+def test_fairness_share_is_the_ratio_of_slowest_to_fastest_thread():
     holds = [Hold(second, second, second + 1) for second in range(5)]
     assert slice_figures([holds[:1], holds[1:]], 0, 5).share == 0.25
 
 
-def test_overlapping_holds_fail_the_row():
+def test_overlapping_lock_holds_raise_an_error():
     with pytest.raises(RuntimeError, match="two buyers"):
         slice_figures([[Hold(0, 0, 2)], [Hold(0, 1, 3)]], 0, 3)

@@ -6,10 +6,10 @@ import pytest
 
 from bench.overview.screen import Row, Section, verdict
 
-STEADY = [100] * 5
+STEADY_PASSES = [100] * 5
 
 
-def said(ours, *, more_is_better=False, **peers):
+def verdict_for(ours, *, more_is_better=False, **peers):
     row = Row("ours", "ours", median(ours), "", ours)
     rows = [Row(name, "peer", median(each), "", each) for name, each in peers.items()]
     return verdict(Section("title", [*rows, row], more_is_better), row)
@@ -28,18 +28,18 @@ def said(ours, *, more_is_better=False, **peers):
         ([30, 200, 40, 150, 20], "too noisy to compare"),
     ],
 )
-def test_the_passes_decide_what_is_noise(ours, expected):
-    assert said(ours, first=STEADY) == expected
+def test_verdict_names_a_winner_only_beyond_the_noise_between_passes(ours, expected):
+    assert verdict_for(ours, first=STEADY_PASSES) == expected
 
 
-def test_a_disturbance_of_both_rows_hides_no_difference():
-    assert said([100, 500, 100, 900, 100], first=[120, 600, 120, 1080, 120]) == "1.2 x first"
+def test_noise_common_to_both_rows_does_not_hide_a_difference():
+    assert verdict_for([100, 500, 100, 900, 100], first=[120, 600, 120, 1080, 120]) == "1.2 x first"
 
 
 def test_only_a_clear_loss_to_another_peer_is_reported():
-    assert said(STEADY, first=[900] * 5, other=[80, 120, 70, 110, 75]) == "9.0 x first"
-    assert said(STEADY, first=[900] * 5, other=[80] * 5) == "loses to other"
+    assert verdict_for(STEADY_PASSES, first=[900] * 5, other=[80, 120, 70, 110, 75]) == "9.0 x first"
+    assert verdict_for(STEADY_PASSES, first=[900] * 5, other=[80] * 5) == "loses to other"
 
 
-def test_more_sales_are_better():
-    assert said([200] * 5, first=STEADY, more_is_better=True) == "2.0 x first"
+def test_higher_value_wins_in_a_throughput_section():
+    assert verdict_for([200] * 5, first=STEADY_PASSES, more_is_better=True) == "2.0 x first"

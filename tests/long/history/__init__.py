@@ -1,4 +1,4 @@
-"""Real locks on real servers while both fail. Afterwards the logs are checked for overlapping claims.
+"""Runs real locks on real servers under injected faults, then checks the logs for overlapping claims.
 
 python -m tests.long.history --seconds 60
 
@@ -9,13 +9,14 @@ claim lasts from the return of ``acquire`` until the lock was last seen to be he
 never overlap. A sixth server, which has no faults, is a second check: each holder writes its name there, and
 must find it unchanged. One of the locks has fences, which must rise.
 
-Four more processes add to a number in transactions, on a server of their own: its replies are lost, it is
-stopped and killed, and so are they. At the end, what their callers were told is compared with the data. This
-server keeps its data when it is killed: no client can prevent the loss of data by a server that forgets.
+Four more processes increment a number in transactions, on a separate server. Its replies are lost, and both
+the server and the processes are stopped and killed. At the end, the outcomes that the callers received are
+compared with the data. This server keeps its data when it is killed, because no client can prevent data loss
+on a server without persistence.
 
-Afterwards, for a third of the time, locks with default settings meet a server that does: see `removals`. Then
-processes with default settings share a hot lock through pauses, slow restarts and errors: see `hot_lock`.
-Then each waiter must get its turn, and no free lock may stay unused: see `turns`.
-Last, the available, reserved and sold goods of a `Stock` must add up, also behind twemproxy and beside an
-earlier release: see `stock`.
+Afterwards, for a third of the time, locks with default settings run on a server that does lose data: see
+`key_removals`. Then processes with default settings share a hot lock through pauses, slow restarts and
+errors: see `hot_lock`. Then each waiter must get its turn, and no free lock may stay unused: see `fairness`.
+Last, the available, reserved and sold quantities of a `Stock` must add up, also behind twemproxy and together
+with an earlier release: see `stock`.
 """

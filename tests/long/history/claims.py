@@ -1,4 +1,4 @@
-"""The log of the holders, the claims that follow from it, and the rules that they must keep."""
+"""The holders' event log, the claims derived from it, and the safety checks on those claims."""
 
 from __future__ import annotations
 
@@ -6,7 +6,16 @@ import itertools
 from collections.abc import Iterable
 from typing import NamedTuple
 
-__all__ = ["Claim", "Event", "Removal", "Visit", "claims", "falling_fences", "overlaps", "unexplained"]
+__all__ = [
+    "Claim",
+    "CriticalSection",
+    "Event",
+    "Removal",
+    "claims",
+    "non_increasing_fences",
+    "overlaps",
+    "unexplained_losses",
+]
 
 
 class Event(NamedTuple):
@@ -15,7 +24,7 @@ class Event(NamedTuple):
     """
 
     at: int
-    what: str
+    kind: str
     """``"acquired"``, ``"renewed"``, ``"lost"`` or ``"released"``."""
     name: str
     holder: str
@@ -38,36 +47,36 @@ class Claim(NamedTuple):
 
 def claims(events: Iterable[Event]) -> list[Claim]:
     """All claims in the log of one process. Each holder name is used for one claim only."""
-    found: dict[str, Claim] = {}
-    for at, what, name, holder, until, fence in events:
-        if what == "acquired":
-            found[holder] = Claim(name, at, until, holder, fence)
-        elif what == "renewed":
-            found[holder] = found[holder]._replace(end=until)
+    by_holder: dict[str, Claim] = {}
+    for at, kind, name, holder, until, fence in events:
+        if kind == "acquired":
+            by_holder[holder] = Claim(name, at, until, holder, fence)
+        elif kind == "renewed":
+            by_holder[holder] = by_holder[holder]._replace(end=until)
         else:
-            found[holder] = found[holder]._replace(end=min(at, found[holder].end))
-    return list(found.values())
+            by_holder[holder] = by_holder[holder]._replace(end=min(at, by_holder[holder].end))
+    return list(by_holder.values())
 
 
 def overlaps(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
     """All pairs of overlapping claims to the same lock. Each claim is compared with the earlier one that ends
     last.
     """
-    found = []
-    real = sorted(
+    pairs = []
+    non_empty = sorted(
         claim for claim in claims if claim.end > claim.start
     )  # some had expired before acquire returned
-    for _, group in itertools.groupby(real, key=lambda claim: claim.name):
+    for _, group in itertools.groupby(non_empty, key=lambda claim: claim.name):
         longest: Claim | None = None
         for claim in group:
             if longest is not None and claim.start < longest.end:
-                found.append((longest, claim))
+                pairs.append((longest, claim))
             if longest is None or claim.end > longest.end:
                 longest = claim
-    return found
+    return pairs
 
 
-def falling_fences(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
+def non_increasing_fences(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
     """All pairs of successive claims to one lock whose fences do not rise."""
     fenced = sorted((one, one.fence) for one in claims if one.fence is not None and one.end > one.start)
     return [
@@ -77,13 +86,13 @@ def falling_fences(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
     ]
 
 
-class Visit(NamedTuple):
-    """A block that has asked for a lock, worked from ``start`` to ``end``, and then checked whether the
-    server confirms it as the holder.
+class CriticalSection(NamedTuple):
+    """A block that requested a lock, ran from ``start`` to ``end``, and then checked whether the server
+    confirms it as the holder.
     """
 
     name: str
-    asked: int
+    requested: int
     start: int
     end: int
     checked: int
@@ -100,14 +109,22 @@ class Removal(NamedTuple):
     end: int
 
 
-def unexplained(visits: Iterable[Visit], removals: Iterable[Removal]) -> list[Visit]:
-    """The unconfirmed visits that are left when each removal accounts for one visit of its time."""
-    unused, found = sorted(removals, key=lambda one: one.end), []
-    for visit in sorted((one for one in visits if not one.confirmed), key=lambda one: one.checked):
+def unexplained_losses(
+    sections: Iterable[CriticalSection], removals: Iterable[Removal]
+) -> list[CriticalSection]:
+    """Return the unconfirmed sections that no key removal explains. Each removal explains at most one
+    section, with which it must overlap in time.
+    """
+    unused, losses = sorted(removals, key=lambda one: one.end), []
+    for section in sorted((one for one in sections if not one.confirmed), key=lambda one: one.checked):
         for removal in unused:
-            if removal.name == visit.name and visit.asked <= removal.end and removal.start <= visit.checked:
+            if (
+                removal.name == section.name
+                and section.requested <= removal.end
+                and removal.start <= section.checked
+            ):
                 unused.remove(removal)
                 break
         else:
-            found.append(visit)
-    return found
+            losses.append(section)
+    return losses

@@ -1,7 +1,8 @@
-"""The sales of `tests.long.history.books` on a hot lock with default settings, under the faults of `outages`.
+"""The sales of `tests.long.history.transactions` on a hot lock with default settings, under the faults of
+`outages`.
 
-Some processes have one caller, as those of gunicorn, and some have threads and tasks. They wait in the queue
-on the server. No fault lasts nearly as long as the default lease, so no two blocks may overlap.
+Some processes have one caller, like gunicorn workers, and some have threads and tasks. They wait in the
+server-side queue. No fault lasts nearly as long as the default lease, so no two blocks may overlap.
 """
 
 from __future__ import annotations
@@ -15,19 +16,19 @@ from typing import Any
 
 from redbolt import Lock, LockError
 from redbolt.local import LocalNode
-from tests.long.history.books import ENGINES, Books, Way
 from tests.long.history.claims import Claim, overlaps
-from tests.long.history.clerk import LOCK, Clerk, Sale, main
-from tests.long.history.found import Found
-from tests.long.history.outages import Outages, slowly_loading_node, wait_if_wanted
-from tests.long.history.worker import now_ns
+from tests.long.history.lock_worker import now_ns
+from tests.long.history.outages import OutageInjector, pause_if_requested, slowly_loading_node
+from tests.long.history.result import HistoryResult
+from tests.long.history.transaction_worker import LOCK, Sale, TransactionWorker, main
+from tests.long.history.transactions import ENGINES, TransactionHistory, WorkerConfig
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 
-__all__ = ["play_hot_lock"]
+__all__ = ["run_hot_lock_history"]
 
-BLOCKS = "blocks"  # a file with the start, the end and the name of each block
-LEAST = {
+BLOCK_LOG = "blocks"  # a file with the start, the end and the name of each block
+MIN_EVENT_COUNTS = {
     "written": 100,
     "written by threads of a mixed process": 10,
     "written by tasks of a mixed process": 10,
@@ -42,46 +43,50 @@ LEAST = {
     "commits answered by the proxy": 4,
     "other commands answered by the proxy": 4,
 }
-LEAST_OF_EACH_FAULT = 2
+MIN_COUNT_PER_FAULT = 2
 
 
-class _Books(Books):
+class _HotLockHistory(TransactionHistory):
     title, module = "transactions on a hot lock", "hot_lock"
-    ways = tuple(Way(kind, *callers) for kind in ENGINES for callers in ((1, 0), (0, 1), (2, 3)))
-    least = LEAST
-    _trouble: Outages
+    configs = tuple(WorkerConfig(kind, *callers) for kind in ENGINES for callers in ((1, 0), (0, 1), (2, 3)))
+    min_event_counts = MIN_EVENT_COUNTS
+    _injector: OutageInjector
 
     def _start_node(self, stack: ExitStack) -> LocalNode:
         return slowly_loading_node(stack)
 
-    def _start_trouble(self, near: FaultProxy, far: FaultProxy) -> Outages:
-        return Outages(self._folder, [self._node], [(near, far)], self._clerks, self._start)
+    def _start_injector(self, near: FaultProxy, far: FaultProxy) -> OutageInjector:
+        return OutageInjector(self._folder, [self._node], [(near, far)], self._workers, self._start_worker)
 
-    def end(self) -> Found:
-        """Go on until each fault has occurred, and also check the blocks."""
-        trouble = self._trouble
-        eventually(lambda: min(trouble.seen[one] for one in trouble.faults) >= LEAST_OF_EACH_FAULT, 600)
-        found = super().end()
-        lines = map(str.split, (self._folder / BLOCKS).read_text().splitlines())
+    def end(self) -> HistoryResult:
+        """Continue until each fault has occurred, and also check that no blocks overlap."""
+        injector = self._injector
+        eventually(
+            lambda: min(injector.event_counts[one] for one in injector.faults) >= MIN_COUNT_PER_FAULT, 600
+        )
+        result = super().end()
+        lines = map(str.split, (self._folder / BLOCK_LOG).read_text().splitlines())
         blocks = [Claim(LOCK, int(start), int(end), name) for start, end, name in lines]
-        found.seen["blocks"] = len(blocks)
-        found.wrong += trouble.wrong + [f"{one} and {other} overlap" for one, other in overlaps(blocks)]
-        return found
+        result.event_counts["blocks"] = len(blocks)
+        result.violations += injector.violations + [
+            f"{one} and {other} overlap" for one, other in overlaps(blocks)
+        ]
+        return result
 
 
-class _Clerk(Clerk):
+class _HotLockWorker(TransactionWorker):
     forms = (("update", 2), ("block", 2), ("plain block", 1))
 
     def __init__(self, settings: dict[str, Any]) -> None:
         super().__init__(settings)
-        self.blocks = os.open(self.folder / BLOCKS, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self.blocks = os.open(self.folder / BLOCK_LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
-    def locks(self, kind: Callable[..., Any]) -> Iterator[Any]:
+    def locks(self, lock_class: Callable[..., Any]) -> Iterator[Any]:
         while True:
-            yield kind(self.settings["url"], LOCK, engine=self.settings["engine_kind"])
+            yield lock_class(self.settings["url"], LOCK, engine=self.settings["engine_kind"])
 
     @contextmanager
-    def inside(self, name: str) -> Iterator[None]:
+    def critical_section(self, name: str) -> Iterator[None]:
         """Log the time of code that runs under the lock."""
         start = now_ns()
         try:
@@ -90,38 +95,38 @@ class _Clerk(Clerk):
             os.write(self.blocks, f"{start} {now_ns()} {name}\n".encode())
 
     def update(self, sale: Sale, tx: Any) -> int:
-        with self.inside(sale.name):
-            wait_if_wanted(self.folder, sale.form)
+        with self.critical_section(sale.name):
+            pause_if_requested(self.folder, sale.form)
             return sale(tx)
 
     @contextmanager
     def block(self, sale: Sale, lock: Any, held: Any) -> Iterator[None]:
-        sale.seconds = min(sale.seconds, 0.001)  # the long pauses come from outside
-        with self.inside(sale.name):
-            wait_if_wanted(self.folder, sale.form)
+        sale.seconds = min(sale.seconds, 0.001)  # long pauses come from the fault injector
+        with self.critical_section(sale.name):
+            pause_if_requested(self.folder, sale.form)
             yield
             if sale.form == "block":
                 sale(held)
 
-    def give_up_waiting(self) -> None:
+    def wait_with_short_timeout(self) -> None:
         """Join the queue now and then, and quit it if a block takes long."""
-        # Another setting gives it an engine, and a place in the queue, of its own.
+        # A different client name gives this lock its own engine and queue entry.
         url = f"{self.settings['url']}?client_name=impatient"
-        impatient = Lock(url, LOCK, engine=self.settings["engine_kind"], blocking_timeout=0.05)
-        while self.goes_on():
-            with suppress(LockError), impatient, self.inside(f"{self.name}.impatient"):
+        lock = Lock(url, LOCK, engine=self.settings["engine_kind"], blocking_timeout=0.05)
+        while self.should_continue():
+            with suppress(LockError), lock, self.critical_section(f"{self.name}.impatient"):
                 pass
             time.sleep(random.uniform(0, 0.8))
 
     def jobs(self) -> list[Callable[[], object]]:
-        return [*super().jobs(), self.give_up_waiting]
+        return [*super().jobs(), self.wait_with_short_timeout]
 
 
-def play_hot_lock(seconds: float, mistake: str | None) -> Found:
+def run_hot_lock_history(seconds: float, mutant: str | None) -> HistoryResult:
     """Record and check one history. It lasts longer than ``seconds`` if some fault has not occurred yet."""
-    with _Books(seconds, mistake) as books:
-        return books.end()
+    with _HotLockHistory(seconds, mutant) as history:
+        return history.end()
 
 
 if __name__ == "__main__":
-    main(_Clerk)
+    main(_HotLockWorker)

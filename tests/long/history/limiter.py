@@ -20,20 +20,20 @@ from pathlib import Path
 from subprocess import PIPE, Popen
 
 from redbolt.local import LocalNodes
-from tests.long.history.found import Found
 from tests.long.history.limiter_worker import CALLS, LIMITS, TOKENS, Call
+from tests.long.history.result import HistoryResult
 from tests.support import old_release
 from tests.support.proxy import FaultProxy
 
-__all__ = ["play_limiter"]
+__all__ = ["run_limiter_history"]
 
-SECONDS, TRIES = 8.0, 5
-LEAST_USE = 0.9
-LONGEST_HUNGER = 3.0  # seconds without a grant, including a stop
-SCARCEST = {"messages": CALLS, "prompts": TOKENS}
-"""What runs out first in each limiter."""
+SECONDS, MAX_TRIES = 8.0, 5
+MIN_UTILISATION = 0.9
+MAX_STARVATION = 3.0  # seconds without a grant, including a stop
+BOTTLENECK_UNIT = {"messages": CALLS, "prompts": TOKENS}
+"""The unit that runs out first in each limiter."""
 CLOCK_RATE, CLOCK_STEP = 1.001, 0.001  # how far the server's clock may run ahead of the log's
-LEAST = {"granted": 200, "refused": 20, "cancelled": 100}
+MIN_EVENT_COUNTS = {"granted": 200, "refused": 20, "cancelled": 100}
 
 OLD = "0.1.0-4"
 SURVIVORS = {
@@ -44,8 +44,8 @@ SURVIVORS = {
     OLD: ("pure", "old"),
 }
 VICTIMS = {"killed": ("native", "tasks"), "frozen": ("pure", "tasks")}
-DISTANT, DISTANCE = ("native tasks", "pure threads", "killed"), 0.003  # seconds for a round trip
-FAULTS = (
+REMOTE_PROCESSES, ADDED_RTT = ("native tasks", "pure threads", "killed"), 0.003  # seconds for a round trip
+SIGNAL_SCHEDULE = (
     (0.9, "native tasks", signal.SIGSTOP),
     (1.7, "native tasks", signal.SIGCONT),
     (2.3, "killed", signal.SIGKILL),
@@ -58,12 +58,12 @@ FAULTS = (
 """The second at which a process gets a signal."""
 
 
-def start_process(stack: ExitStack, url: str, log: Path, process: str, mistake: str | None) -> Popen[str]:
+def start_process(stack: ExitStack, url: str, log: Path, process: str, mutant: str | None) -> Popen[str]:
     """Start a worker, which waits for a line of input. It is killed with the stack."""
     engine_kind, api = (SURVIVORS | VICTIMS)[process]
     settings = {
         "process": process, "url": url, "log": str(log), "api": api,
-        "engine_kind": "pure" if mistake else engine_kind, "mistake": None if process == OLD else mistake,
+        "engine_kind": "pure" if mutant else engine_kind, "mutant": None if process == OLD else mutant,
     }  # fmt: skip
     argv = [sys.executable, "-m", "tests.long.history.limiter_worker", json.dumps(settings)]
     environment = old_release.environment(OLD) if process == OLD else None
@@ -74,27 +74,29 @@ def start_process(stack: ExitStack, url: str, log: Path, process: str, mistake: 
     return worker
 
 
-def record(mistake: str | None) -> tuple[list[Call], float]:
+def record(mutant: str | None) -> tuple[list[Call], float]:
     """Return the calls of one try, and the time at which it began."""
     with ExitStack() as stack:
         node = stack.enter_context(LocalNodes(1))[0]
         log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "calls")
         log.touch()
-        far = stack.enter_context(FaultProxy(node))
-        far.delay(up=DISTANCE / 2, down=DISTANCE / 2)
-        urls = {name: far.url if name in DISTANT else node.url for name in SURVIVORS | VICTIMS}
-        workers = {name: start_process(stack, url, log, name, mistake) for name, url in urls.items()}
+        slow_proxy = stack.enter_context(FaultProxy(node))
+        slow_proxy.delay(up=ADDED_RTT / 2, down=ADDED_RTT / 2)
+        urls = {
+            name: slow_proxy.url if name in REMOTE_PROCESSES else node.url for name in SURVIVORS | VICTIMS
+        }
+        workers = {name: start_process(stack, url, log, name, mutant) for name, url in urls.items()}
         for name, worker in workers.items():
             if not worker.stdout.readline():
                 raise RuntimeError(f"the worker {name!r} did not start:\n{worker.stderr.read()[-3000:]}")
 
-        began = time.monotonic()
+        started = time.monotonic()
         for worker in workers.values():
             print(file=worker.stdin, flush=True)
-        for second, name, number in FAULTS:
-            time.sleep(max(0, began + second - time.monotonic()))
-            workers[name].send_signal(number)
-        time.sleep(max(0, began + SECONDS - time.monotonic()))
+        for second, name, signum in SIGNAL_SCHEDULE:
+            time.sleep(max(0, started + second - time.monotonic()))
+            workers[name].send_signal(signum)
+        time.sleep(max(0, started + SECONDS - time.monotonic()))
 
         for worker in workers.values():
             worker.kill()
@@ -104,10 +106,10 @@ def record(mistake: str | None) -> tuple[list[Call], float]:
                 raise RuntimeError(f"the worker {name!r} ended with {worker.returncode}:\n{errors[-3000:]}")
 
         whole_lines = log.read_text().split("\n")[:-1]
-        return [Call(*json.loads(line)) for line in whole_lines], began
+        return [Call(*json.loads(line)) for line in whole_lines], started
 
 
-def excess(grants: list[Call], unit: str, count: int, period: float) -> str | None:
+def find_limit_violation(grants: list[Call], unit: str, count: int, period: float) -> str | None:
     """Describe a span of time in which more was granted than the limit permits, if there is one.
 
     A grant lies between the start and the return of its call. So a span certainly contains the grants of the
@@ -128,50 +130,52 @@ def excess(grants: list[Call], unit: str, count: int, period: float) -> str | No
     return None
 
 
-def excesses(name: str, grants: list[Call]) -> Iterator[str]:
+def limit_violations(name: str, grants: list[Call]) -> Iterator[str]:
     for unit, limits in LIMITS[name].items():
         for count, period in limits:
-            if found := excess(grants, unit, count, period):
-                yield f"{name}: {found}"
+            if violation := find_limit_violation(grants, unit, count, period):
+                yield f"{name}: {violation}"
 
 
-def share_used(name: str, grants: list[Call]) -> float:
-    """The share of the scarcest permits that callers have got."""
-    unit = SCARCEST[name]
+def utilisation(name: str, grants: list[Call]) -> float:
+    """The share of the bottleneck unit's permits that was granted to callers."""
+    unit = BOTTLENECK_UNIT[name]
     rate = min(count / period for count, period in LIMITS[name][unit])
     return sum(call.amounts.get(unit, 0) for call in grants) / (rate * SECONDS)
 
 
-def hungers(name: str, grants: list[Call], began: float) -> Iterator[str]:
+def starvations(name: str, grants: list[Call], started: float) -> Iterator[str]:
     """Describe each process that got nothing for too long, although one of its callers always waits."""
     for process in SURVIVORS:
-        times = sorted([began, began + SECONDS, *(call.end for call in grants if call.process == process)])
+        times = sorted(
+            [started, started + SECONDS, *(call.end for call in grants if call.process == process)]
+        )
         longest = max(later - earlier for earlier, later in itertools.pairwise(times))
-        if longest > LONGEST_HUNGER:
+        if longest > MAX_STARVATION:
             yield f"{name}: the process {process!r} starves for {longest:.1f} s"
 
 
-def play_limiter(mistake: str | None) -> Found:
-    """Record and check a history. It is repeated only if a check of time fails, and no window is exceeded."""
-    seen = Counter[str]()
-    for _ in range(TRIES):
-        calls, began = record(mistake)
-        seen.update(call.outcome for call in calls)
+def run_limiter_history(mutant: str | None) -> HistoryResult:
+    """Record and check a history. It is retried only if a timing check fails and no window is exceeded."""
+    event_counts = Counter[str]()
+    for _ in range(MAX_TRIES):
+        calls, started = record(mutant)
+        event_counts.update(call.outcome for call in calls)
 
         exceeded: list[str] = []
-        late: list[str] = []
+        timing_failures: list[str] = []
         for name in LIMITS:
             grants = [call for call in calls if call.limiter == name and call.outcome == "granted"]
-            exceeded += excesses(name, grants)
+            exceeded += limit_violations(name, grants)
 
-            in_time = [call for call in grants if call.end <= began + SECONDS]
-            late += hungers(name, in_time, began)
-            share = share_used(name, in_time)
-            print(f"{name}: callers have got {share:.0%} of the {SCARCEST[name]}")
-            if share < LEAST_USE:
-                late.append(f"{name}: only {share:.0%} of the {SCARCEST[name]} are used")
+            in_time = [call for call in grants if call.end <= started + SECONDS]
+            timing_failures += starvations(name, in_time, started)
+            share = utilisation(name, in_time)
+            print(f"{name}: callers have got {share:.0%} of the {BOTTLENECK_UNIT[name]}")
+            if share < MIN_UTILISATION:
+                timing_failures.append(f"{name}: only {share:.0%} of the {BOTTLENECK_UNIT[name]} are used")
 
-        if exceeded or not late:
-            return Found("rate limits", exceeded, seen, LEAST)
-        seen["late tries"] += 1
-    return Found("rate limits", late, seen, LEAST)
+        if exceeded or not timing_failures:
+            return HistoryResult("rate limits", exceeded, event_counts, MIN_EVENT_COUNTS)
+        event_counts["late tries"] += 1
+    return HistoryResult("rate limits", timing_failures, event_counts, MIN_EVENT_COUNTS)

@@ -1,4 +1,4 @@
-"""A process of `tests.long.history.limiter`. Its callers want more than the limits permit. It logs calls.
+"""A worker process of `tests.long.history.limiter`. Its callers overload the limiters and log each call.
 
 It also runs on the release 0.1.0-4, so it imports only the public API.
 """
@@ -28,7 +28,7 @@ LIMITS = {
     "prompts": {CALLS: [(15, 0.1)], TOKENS: [(250, 1.0)]},
 }
 """For each limiter, the limits of its calls and of its quota, as counts and seconds."""
-IMPATIENT_TASKS = 8
+TASKS_WITH_TIMEOUT = 8
 
 
 class Call(NamedTuple):
@@ -42,12 +42,12 @@ class Call(NamedTuple):
     outcome: str
 
 
-def short_time() -> float:
+def random_timeout() -> float:
     return random.uniform(0.02, 0.4)
 
 
 class Caller:
-    """Calls one limiter again and again, in one of several manners."""
+    """Calls one limiter in a loop, with or without a timeout."""
 
     def __init__(self, settings: dict[str, Any], name: str) -> None:
         self.process = settings["process"]
@@ -62,7 +62,7 @@ class Caller:
         self.limiter = module.RateLimiter(settings["url"], name, *LIMITS[name][CALLS], **options)
 
     @contextmanager
-    def logged(self) -> Iterator[tuple[dict[str, Any], list[Any]]]:
+    def logged_call(self) -> Iterator[tuple[dict[str, Any], list[Any]]]:
         """Yield random arguments for `acquire`, and a list for its result."""
         amounts = {CALLS: 1 if self.has_quota else random.choice([1, 1, 2])}
         arguments: dict[str, Any] = {"weight": amounts[CALLS]}
@@ -81,27 +81,27 @@ class Caller:
 
     def wait(self) -> None:
         while True:
-            with self.logged() as (arguments, results):
+            with self.logged_call() as (arguments, results):
                 results.append(self.limiter.acquire(**arguments))
 
     def wait_briefly(self) -> None:
         while True:
-            with self.logged() as (arguments, results):
-                patience = random.choice([0, short_time()])
-                results.append(self.limiter.acquire(**arguments, blocking_timeout=patience))
+            with self.logged_call() as (arguments, results):
+                timeout = random.choice([0, random_timeout()])
+                results.append(self.limiter.acquire(**arguments, blocking_timeout=timeout))
             time.sleep(0.05)
 
     def wait_until_interrupted(self) -> None:
         """One call of the main thread, which a signal ends as Ctrl-C does."""
-        with self.logged() as (arguments, results), suppress(KeyboardInterrupt):
-            signal.setitimer(signal.ITIMER_REAL, short_time())
+        with self.logged_call() as (arguments, results), suppress(KeyboardInterrupt):
+            signal.setitimer(signal.ITIMER_REAL, random_timeout())
             results.append(self.limiter.acquire(**arguments))
             signal.setitimer(signal.ITIMER_REAL, 0)
 
-    async def wait_in_task(self, is_patient: bool) -> None:
+    async def wait_in_task(self, waits_forever: bool) -> None:
         while True:
-            with self.logged() as (arguments, results), suppress(TimeoutError):
-                async with asyncio.timeout(None if is_patient else short_time()):
+            with self.logged_call() as (arguments, results), suppress(TimeoutError):
+                async with asyncio.timeout(None if waits_forever else random_timeout()):
                     results.append(await self.limiter.acquire(**arguments))
 
 
@@ -119,27 +119,29 @@ def run_threads(callers: list[Caller], is_old: bool) -> None:
 
 
 async def run_tasks(callers: list[Caller]) -> None:
-    patience = [True] + [False] * IMPATIENT_TASKS
-    await asyncio.gather(*(caller.wait_in_task(is_patient) for caller in callers for is_patient in patience))
+    modes = [True] + [False] * TASKS_WITH_TIMEOUT
+    await asyncio.gather(
+        *(caller.wait_in_task(waits_forever) for caller in callers for waits_forever in modes)
+    )
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     sys.stdin.read()
     os._exit(0)
 
 
 def main(settings: dict[str, Any]) -> None:
     with ExitStack() as stack:
-        if settings["mistake"]:
-            from tests.long.history.limiter_mistakes import LIMITER_MISTAKES
+        if settings["mutant"]:
+            from tests.long.history.limiter_mutants import LIMITER_MUTANTS
             from tests.simulation.mutants import mutated
 
-            stack.enter_context(mutated(settings["mistake"], LIMITER_MISTAKES))
+            stack.enter_context(mutated(settings["mutant"], LIMITER_MUTANTS))
 
         callers = [Caller(settings, name) for name in LIMITS]
         print("ready", flush=True)
         sys.stdin.readline()
-        threading.Thread(target=end_with_parent, daemon=True).start()
+        threading.Thread(target=exit_with_parent, daemon=True).start()
 
         if settings["api"] == "tasks":
             asyncio.run(run_tasks(callers))

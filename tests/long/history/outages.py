@@ -1,4 +1,4 @@
-"""Faults around one hot lock that its default lease outlasts. After each, the lock must get a new holder.
+"""Faults on one hot lock, all shorter than its default lease. After each, the lock must get a new holder.
 
 Holders and the server are stopped for up to 1.5 seconds. The server restarts with its data, and answers
 ``LOADING`` for a while. A proxy answers with errors of its own, although the server has executed the command.
@@ -23,17 +23,17 @@ import redis
 
 from redbolt._waiting.server_queue import keys_of_queue
 from redbolt.local import LocalNode, LocalNodes
-from tests.long.history.clerk import LOCK, NUMBER
-from tests.long.history.trouble import LONGEST, Trouble
+from tests.long.history.faults import MAX_FAULT_SECONDS, FaultInjector
+from tests.long.history.transaction_worker import LOCK, NUMBER
 from tests.support.clients import eventually, raw
 
-__all__ = ["Outages", "slowly_loading_node", "wait_if_wanted"]
+__all__ = ["OutageInjector", "pause_if_requested", "slowly_loading_node"]
 
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.8, 1.5  # seconds
-ABANDONED = 10.0  # seconds without a new holder; a third of the default lease
+MIN_PAUSE, MAX_PAUSE = 0.8, 1.5  # seconds
+NEW_HOLDER_TIMEOUT = 10.0  # seconds without a new holder; a third of the default lease
 PROXY_ERRORS = ("ERR Connection timed out", "ERR Connection reset by peer", "upstream failure", "ERR gateway")
-"""What twemproxy and Envoy say, and a text that redbolt does not know."""
-_COUNTED = {"messages to waiters": "publish", "attempts ahead": "bzpopmin"}
+"""The error replies of twemproxy and Envoy, and one that redbolt does not know."""
+_COUNTED_COMMANDS = {"messages to waiters": "publish", "attempts ahead": "bzpopmin"}
 _TOKEN_AND_TTL = "return {redis.call('GET', KEYS[1]), redis.call('PTTL', KEYS[1])}"
 
 
@@ -41,116 +41,128 @@ def slowly_loading_node(stack: ExitStack, *more_config: str) -> LocalNode:
     """Start a node that needs 20 seconds for a restart, unless its ``key-load-delay`` is set to 0."""
     config = ("--key-load-delay", "10000", "--loading-process-events-interval-bytes", "1024")
     node = stack.enter_context(LocalNodes(1, aof=True, config=(*config, *more_config)))[0]
-    raw(node, "MSET", *[word for at in range(2000) for word in (f"ballast:{at}", os.urandom(1024))])
-    raw(node, "BGREWRITEAOF")  # a server answers between the keys of a snapshot, but rarely within a log
+    raw(
+        node,
+        "MSET",
+        *[argument for index in range(2000) for argument in (f"ballast:{index}", os.urandom(1024))],
+    )
+    raw(node, "BGREWRITEAOF")  # a server replies while it loads a snapshot, but rarely while it replays a log
     eventually(lambda: not raw(node, "INFO", "persistence")["aof_rewrite_in_progress"], 30)
     return node
 
 
-def wait_if_wanted(folder: Path, form: str) -> None:
-    """In a holder: stay here for a fault, if one waits for this process in this form of block."""
-    caught = folder / f"caught {os.getpid()}"
+def pause_if_requested(folder: Path, form: str) -> None:
+    """Called by a holder: block here if the fault injector requests it for this process and form of block."""
+    paused_file = folder / f"caught {os.getpid()}"
     with suppress(FileNotFoundError):
-        (folder / f"wanted {os.getpid()} {form}").rename(caught)
-        while caught.exists():
+        (folder / f"wanted {os.getpid()} {form}").rename(paused_file)
+        while paused_file.exists():
             time.sleep(0.002)
 
 
-def _holds_within(seconds: float, condition: Callable[[], object]) -> bool:
-    until = time.monotonic() + seconds
-    while not (holds := bool(condition())) and time.monotonic() < until:
+def _becomes_true_within(seconds: float, condition: Callable[[], object]) -> bool:
+    deadline = time.monotonic() + seconds
+    while not (is_true := bool(condition())) and time.monotonic() < deadline:
         time.sleep(0.002)
-    return holds
+    return is_true
 
 
-class Outages(Trouble):
-    """See the module. ``folder`` is shared with the workers; the other arguments are those of `Trouble`.
+class OutageInjector(FaultInjector):
+    """Injects the faults that the module describes. ``folder`` is shared with the workers; the other
+    arguments are those of `FaultInjector`.
 
     Attributes:
-        wrong: the locks that have stayed taken without a holder.
+        violations: the locks that have stayed taken without a holder.
     """
 
-    loading_shows_within = 5.0  # seconds
+    loading_error_timeout = 5.0  # seconds
 
     def __init__(self, folder: Path, *targets: Any) -> None:
         self._folder = folder
-        self.wrong: list[str] = []
-        self._turns = itertools.count()
+        self.violations: list[str] = []
+        self._round_robin = itertools.count()
         super().__init__(*targets)
 
     def _faults(self) -> dict[str, Callable[[int, float], object]]:
-        usual = super()._faults()
-        kept = ("slowed", "scripts flushed", "clients killed", "worker stopped")
-        faults = {name: usual[name] for name in kept} | {
-            "stopped": lambda at, seconds: self._stop_node(at, seconds * LONGEST_PAUSE / LONGEST),
+        base_faults = super()._faults()
+        inherited = ("slowed", "scripts flushed", "clients killed", "worker stopped")
+        faults = {name: base_faults[name] for name in inherited} | {
+            "stopped": lambda index, seconds: self._stop_node(index, seconds * MAX_PAUSE / MAX_FAULT_SECONDS),
             "waiter killed": self._kill_waiter,
             "evicted": self._evict,
             "subscribers killed": self._kill_subscribers,
             "transactions stopped": partial(self._stop_holders, ("block", "block", "block")),
             "other holders stopped": partial(self._stop_holders, ("plain block", "update")),
-            "restarted slowly": self._restart_under_a_holder,
-            "errors for commits": partial(self._answer_with_errors, "commits", b"DONE"),
-            "errors for any command": partial(self._answer_with_errors, "other commands", b""),
+            "restarted slowly": self._restart_while_held,
+            "errors for commits": partial(self._reply_with_errors, "commits", b"DONE"),
+            "errors for any command": partial(self._reply_with_errors, "other commands", b""),
         }
-        return {name: partial(self._cause_and_check, name, fault) for name, fault in faults.items()}
+        return {name: partial(self._inject_and_check, name, fault) for name, fault in faults.items()}
 
-    def _longest_gap(self) -> float:
+    def _max_interval(self) -> float:
         return 0.2
 
-    def _cause_and_check(self, name: str, fault: Callable[..., object], at: int, seconds: float) -> None:
-        node = self._nodes[at]
-        counted = {what: self._calls(node, command) for what, command in _COUNTED.items()}
-        fault(at, seconds)
+    def _inject_and_check(self, name: str, fault: Callable[..., object], index: int, seconds: float) -> None:
+        node = self._nodes[index]
+        counts_before = {
+            label: self._call_count(node, command) for label, command in _COUNTED_COMMANDS.items()
+        }
+        fault(index, seconds)
         before = raw(node, "MGET", LOCK, NUMBER)
-        if before[0] and not _holds_within(ABANDONED, lambda: raw(node, "MGET", LOCK, NUMBER) != before):
-            self.wrong.append(f"after the fault {name!r}, the lock stays taken by {before[0]!r}")
+        if before[0] and not _becomes_true_within(
+            NEW_HOLDER_TIMEOUT, lambda: raw(node, "MGET", LOCK, NUMBER) != before
+        ):
+            self.violations.append(f"after the fault {name!r}, the lock stays taken by {before[0]!r}")
             raw(node, "DEL", LOCK)
-        for what, command in _COUNTED.items():
-            self.seen[what] += max(0, self._calls(node, command) - counted[what])  # restarts reset it
+        for label, command in _COUNTED_COMMANDS.items():
+            # Restarts reset it.
+            self.event_counts[label] += max(0, self._call_count(node, command) - counts_before[label])
 
-    def _calls(self, node: LocalNode, command: str) -> int:
+    def _call_count(self, node: LocalNode, command: str) -> int:
         return int(raw(node, "INFO", "commandstats").get(f"cmdstat_{command}", {}).get("calls", 0))
 
     # ---- holders ----
 
     @contextmanager
-    def _holder(self, form: str) -> Iterator[Popen[str]]:
-        """Keep a worker inside a block of this form. The workers take turns; see `wait_if_wanted`."""
+    def _paused_holder(self, form: str) -> Iterator[Popen[str]]:
+        """Keep a worker inside a block of this form. Workers are chosen round-robin; see
+        `pause_if_requested`.
+        """
         for _ in range(3 * len(self._workers)):
-            worker = self._workers[next(self._turns) % len(self._workers)]
-            wanted = self._folder / f"wanted {worker.pid} {form}"
-            caught = self._folder / f"caught {worker.pid}"
-            wanted.touch()
-            _holds_within(1.0, caught.exists)
-            wanted.unlink(missing_ok=True)
-            if caught.exists():
+            worker = self._workers[next(self._round_robin) % len(self._workers)]
+            request_file = self._folder / f"wanted {worker.pid} {form}"
+            paused_file = self._folder / f"caught {worker.pid}"
+            request_file.touch()
+            _becomes_true_within(1.0, paused_file.exists)
+            request_file.unlink(missing_ok=True)
+            if paused_file.exists():
                 try:
                     yield worker
                 finally:
-                    caught.unlink()
+                    paused_file.unlink()
                 return
         raise TimeoutError(f"no worker enters a {form}")
 
-    def _stop_holders(self, forms: tuple[str, ...], at: int, seconds: float) -> None:
+    def _stop_holders(self, forms: tuple[str, ...], index: int, seconds: float) -> None:
         for form in forms:
-            with self._holder(form) as worker:
+            with self._paused_holder(form) as worker:
                 worker.send_signal(signal.SIGSTOP)
-                time.sleep(self._rng.uniform(SHORTEST_PAUSE, LONGEST_PAUSE))
+                time.sleep(self._rng.uniform(MIN_PAUSE, MAX_PAUSE))
                 worker.send_signal(signal.SIGCONT)
-            self.seen[f"paused in {'an' if form == 'update' else 'a'} {form}"] += 1
+            self.event_counts[f"paused in {'an' if form == 'update' else 'a'} {form}"] += 1
             time.sleep(seconds)
 
-    def _kill_waiter(self, at: int, seconds: float) -> None:
+    def _kill_waiter(self, index: int, seconds: float) -> None:
         """Kill a worker that does not hold the lock: a holder would stop the others for a whole lease."""
         for _ in range(100):
-            place = self._rng.randrange(len(self._workers))
-            worker = self._workers[place]
+            worker_index = self._rng.randrange(len(self._workers))
+            worker = self._workers[worker_index]
             worker.send_signal(signal.SIGSTOP)
-            time.sleep(0.3)  # what it has sent arrives, and an attempt ahead ends
-            token, left_ms = raw(self._nodes[at], "EVAL", _TOKEN_AND_TTL, 1, LOCK)
+            time.sleep(0.3)  # let its requests arrive, and a pipelined acquire time out
+            token, left_ms = raw(self._nodes[index], "EVAL", _TOKEN_AND_TTL, 1, LOCK)
             others = [b":%d:" % other.pid for other in self._workers if other is not worker]
             if left_ms < 1000 or any(pid in token for pid in others):
-                self._kill_and_replace(place, seconds)
+                self._kill_and_replace(worker_index, seconds)
                 return
             worker.send_signal(signal.SIGCONT)
             time.sleep(0.02)
@@ -158,20 +170,22 @@ class Outages(Trouble):
 
     # ---- the server ----
 
-    def _restart_under_a_holder(self, at: int, seconds: float) -> None:
+    def _restart_while_held(self, index: int, seconds: float) -> None:
         """The holder's release finds the server down or loading, and its key comes back with the data."""
-        with self._holder("plain block"):
-            self._nodes[at].kill()
-        self._start_slowly(at, self._rng.uniform(SHORTEST_PAUSE, LONGEST_PAUSE), "LOADING after a release")
+        with self._paused_holder("plain block"):
+            self._nodes[index].kill()
+        self._start_slowly(index, self._rng.uniform(MIN_PAUSE, MAX_PAUSE), "LOADING after a release")
 
-    def _start_slowly(self, at: int, seconds: float, event: str) -> None:
-        """Start a killed node. It loads for ``seconds`` more after it has said so, which is ``event``."""
-        node, errors = self._nodes[at], self._proxies[at][0].errors
+    def _start_slowly(self, index: int, seconds: float, event: str) -> None:
+        """Start a killed node. Its first LOADING reply counts as ``event``; it then loads for ``seconds``
+        more.
+        """
+        node, errors = self._nodes[index], self._proxies[index][0].errors
         before = errors[b"LOADING"]
         with ThreadPoolExecutor(1) as pool:
             starting = pool.submit(node.start, empty=False)
-            if _holds_within(self.loading_shows_within, lambda: errors[b"LOADING"] > before):
-                self.seen[event] += 1
+            if _becomes_true_within(self.loading_error_timeout, lambda: errors[b"LOADING"] > before):
+                self.event_counts[event] += 1
             time.sleep(seconds)
             eventually(lambda: self._load_at_full_speed(node), 30)
             starting.result()
@@ -181,24 +195,24 @@ class Outages(Trouble):
             return bool(raw(node, "CONFIG", "SET", "key-load-delay", 0))
         return False
 
-    def _evict(self, at: int, seconds: float) -> None:
+    def _evict(self, index: int, seconds: float) -> None:
         for _ in range(5):
-            raw(self._nodes[at], "DEL", self._rng.choice(keys_of_queue(LOCK.encode())))
+            raw(self._nodes[index], "DEL", self._rng.choice(keys_of_queue(LOCK.encode())))
             time.sleep(seconds / 5)
 
-    def _kill_subscribers(self, at: int, seconds: float) -> None:
-        raw(self._nodes[at], "CLIENT", "KILL", "TYPE", "pubsub")
+    def _kill_subscribers(self, index: int, seconds: float) -> None:
+        raw(self._nodes[index], "CLIENT", "KILL", "TYPE", "pubsub")
 
     # ---- the proxy ----
 
-    def _answer_with_errors(self, what: str, containing: bytes, at: int, seconds: float) -> None:
-        proxy = self._proxies[at][0]
+    def _reply_with_errors(self, label: str, containing: bytes, index: int, seconds: float) -> None:
+        proxy = self._proxies[index][0]
         before = proxy.replies_lost
         for count in range(1, 9):
             then: Literal["reset", "pass"] = self._rng.choice(("reset", "pass"))
             proxy.replace_reply(self._rng.choice(PROXY_ERRORS), containing, then)
-            if not _holds_within(1.0, lambda count=count: proxy.replies_lost >= before + count):
+            if not _becomes_true_within(1.0, lambda count=count: proxy.replies_lost >= before + count):
                 break
             time.sleep(seconds / 8)
         proxy.clear_faults()
-        self.seen[f"{what} answered by the proxy"] += proxy.replies_lost - before
+        self.event_counts[f"{label} answered by the proxy"] += proxy.replies_lost - before

@@ -13,68 +13,68 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from redbolt.local import LocalNodes
-from tests.long.history.books import ENGINES
 from tests.long.history.claims import overlaps
-from tests.long.history.found import Found
-from tests.long.history.pausing_worker import KINDS
-from tests.long.history.trouble import Trouble
-from tests.long.history.workers import outcome_of, start_worker
+from tests.long.history.faults import FaultInjector
+from tests.long.history.pausing_worker import LOCK_KINDS
+from tests.long.history.processes import collect_claims, start_worker
+from tests.long.history.result import HistoryResult
+from tests.long.history.transactions import ENGINES
 from tests.support.proxy import FaultProxy
 
-__all__ = ["play_pauses"]
+__all__ = ["run_pauses_history"]
 
-STRETCH = 10  # how many times as long as in the other histories a fault lasts
-LEAST = {
-    **{f"acquired with {kind}": 10 for kind in KINDS},
+FAULT_DURATION_FACTOR = 10  # faults last this many times as long as in the other histories
+MIN_EVENT_COUNTS = {
+    **{f"acquired with {kind}": 10 for kind in LOCK_KINDS},
     "refused": 10,
     "released": 20,
     "long pauses between locks": 5,
     "long pauses in a lock": 2,
 }
-LEAST_OF_EACH_FAULT = 2
+MIN_COUNT_PER_FAULT = 2
 
 
-class _RareTrouble(Trouble):
+class _RareFaultInjector(FaultInjector):
     """Faults that are rare enough for a connection to survive a pause, and long enough to meet a call."""
 
-    def _longest_gap(self) -> float:
+    def _max_interval(self) -> float:
         return 6.0
 
-    def _do(self, what: str, at: int, seconds: float) -> None:
-        super()._do(what, at, seconds * STRETCH)
+    def _inject(self, fault: str, index: int, seconds: float) -> None:
+        super()._inject(fault, index, seconds * FAULT_DURATION_FACTOR)
 
-    def _restart(self, at: int, seconds: float) -> None:
-        self._nodes[at].kill()
+    def _restart(self, index: int, seconds: float) -> None:
+        self._nodes[index].kill()
         time.sleep(seconds)
-        self._nodes[at].start(empty=False)
+        self._nodes[index].start(empty=False)
 
 
-def play_pauses(seconds: float) -> Found:
+def run_pauses_history(seconds: float) -> HistoryResult:
     """Record and check one history."""
     with ExitStack() as stack:
-        healed = Path(stack.enter_context(tempfile.TemporaryDirectory()), "healed")
+        faults_ended_file = Path(stack.enter_context(tempfile.TemporaryDirectory()), "faults_ended")
         nodes = stack.enter_context(LocalNodes(3, aof=True))
         near, far = ([stack.enter_context(FaultProxy(node)) for node in nodes] for _ in range(2))
         workers = []
-        ways = itertools.product(KINDS, ENGINES, ("threads", "tasks"), (near, far))
-        for number, (kind, engine_kind, api, proxies) in enumerate(ways):
-            used = proxies if kind == "RedLock" else [proxies[KINDS.index(kind)]]
+        configs = itertools.product(LOCK_KINDS, ENGINES, ("threads", "tasks"), (near, far))
+        for number, (kind, engine_kind, api, proxies) in enumerate(configs):
+            used = proxies if kind == "RedLock" else [proxies[LOCK_KINDS.index(kind)]]
             settings = {
                 "number": number, "seconds": seconds, "kind": kind, "engine_kind": engine_kind, "api": api,
-                "urls": [proxy.url for proxy in used], "healed": str(healed),
+                "urls": [proxy.url for proxy in used], "faults_ended": str(faults_ended_file),
             }  # fmt: skip
             workers.append(start_worker(stack, settings, "pausing_worker"))
 
-        trouble = _RareTrouble(list(nodes), list(zip(near, far, strict=True)), workers)
-        stack.callback(trouble.end)
+        injector = _RareFaultInjector(list(nodes), list(zip(near, far, strict=True)), workers)
+        stack.callback(injector.end)
         time.sleep(seconds)
-        trouble.end()
+        injector.end()
         for proxy in (*near, *far):
             proxy.reset_connections()
-        healed.touch()
+        faults_ended_file.touch()
 
-        seen, wrong = Counter(trouble.seen), list[str]()
-        claimed = outcome_of(workers, seen, wrong)
-    wrong += [f"{one} and {other} overlap" for one, other in overlaps(claimed)]
-    least = LEAST | dict.fromkeys(trouble.faults, LEAST_OF_EACH_FAULT)
-    return Found("locks of pausing processes", wrong, seen, least)
+        event_counts, violations = Counter(injector.event_counts), list[str]()
+        all_claims = collect_claims(workers, event_counts, violations)
+    violations += [f"{one} and {other} overlap" for one, other in overlaps(all_claims)]
+    min_event_counts = MIN_EVENT_COUNTS | dict.fromkeys(injector.faults, MIN_COUNT_PER_FAULT)
+    return HistoryResult("locks of pausing processes", violations, event_counts, min_event_counts)

@@ -18,18 +18,18 @@ import redis.asyncio
 import redbolt.asyncio
 import redbolt.compat
 from tests.long.history.claims import Event
-from tests.long.history.worker import now_ns
+from tests.long.history.lock_worker import now_ns
 from tests.support.actors import Actors
 from tests.support.clients import eventually
 
-__all__ = ["KINDS"]
+__all__ = ["LOCK_KINDS"]
 
 INSTALLED = "install()"
-KINDS = ("Lock", "RedLock", INSTALLED)
-NAMES = 3  # of each kind
-SHORTEST, LONG, LONGEST = 3, 25, 50  # seconds of a pause
+LOCK_KINDS = ("Lock", "RedLock", INSTALLED)
+NAMES_PER_KIND = 3
+MIN_PAUSE, LONG_PAUSE, MAX_PAUSE = 3, 25, 50  # seconds
 LEASES = (8, 60, None)
-"""A pause often outlasts the first. The second needs no traffic while it is held. The third is renewed."""
+"""A pause often outlasts the first lease. The second causes no traffic while held. The third is renewed."""
 ERRORS = (redbolt.LockError, redis.RedisError)
 
 
@@ -38,7 +38,7 @@ class PausingWorker:
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self.number, self.kind, self.urls = settings["number"], settings["kind"], settings["urls"]
-        self.healed = Path(settings["healed"])
+        self.faults_ended_file = Path(settings["faults_ended"])
         self.until = time.monotonic() + settings["seconds"]
         self.actors = Actors(settings["api"], settings["engine_kind"])
         self.has_tasks = settings["api"] == "tasks"
@@ -46,11 +46,13 @@ class PausingWorker:
         if self.kind == INSTALLED:
             redbolt.compat.install()
         self.events: list[Event] = []
-        self.seen: Counter[str] = Counter()
-        self.wrong: list[str] = []
+        self.event_counts: Counter[str] = Counter()
+        self.violations: list[str] = []
 
     def lock(self, name: str, lease: float | None) -> Any:
-        """Actors only acquire and release it. Its state is read directly, so that the times are exact."""
+        """Create a lock. The actors only acquire and release it; its state is read directly, for
+        exact times.
+        """
         module: Any = redbolt.asyncio if self.has_tasks else redbolt
         if self.kind == INSTALLED:
             return self.client.lock(name, lease)
@@ -60,55 +62,55 @@ class PausingWorker:
 
     def pause(self, where: str) -> None:
         """Sleep, more often briefly than for long. The end of the history cuts a pause short."""
-        seconds = SHORTEST * (LONGEST / SHORTEST) ** random.random()
-        seconds = max(SHORTEST, min(seconds, self.until - time.monotonic()))
+        seconds = MIN_PAUSE * (MAX_PAUSE / MIN_PAUSE) ** random.random()
+        seconds = max(MIN_PAUSE, min(seconds, self.until - time.monotonic()))
         time.sleep(seconds)
-        self.seen[f"{'long' if seconds > LONG else 'short'} pauses {where}"] += 1
+        self.event_counts[f"{'long' if seconds > LONG_PAUSE else 'short'} pauses {where}"] += 1
 
-    def hold(self, me: str) -> None:
+    def hold(self, holder: str) -> None:
         """Try one of the locks, and log for how long this process may rely on it."""
-        name = f"{self.kind} {random.randrange(NAMES)}"
+        name = f"{self.kind} {random.randrange(NAMES_PER_KIND)}"
         lease = random.choice(LEASES[:-1] if self.kind == INSTALLED else LEASES)
         lock = self.lock(name, lease)
-        asked = now_ns()
+        requested = now_ns()
         if not self.actors.do(partial(lock.acquire, blocking_timeout=random.choice((0, 2)))):
-            self.seen["refused"] += 1
+            self.event_counts["refused"] += 1
             return
 
         def valid_until() -> int:
-            if self.kind == INSTALLED and lease:  # redis-py's lock does not tell
-                return asked + int(lease * 0.99e9)
+            if self.kind == INSTALLED and lease:  # redis-py's lock does not report its validity
+                return requested + int(lease * 0.99e9)
             now, left = now_ns(), lock.left()
             return now + int(left * 1e9) if left else 0
 
-        self.events.append(Event(now_ns(), "acquired", name, me, valid_until()))
-        self.seen[f"acquired with {self.kind}"] += 1
+        self.events.append(Event(now_ns(), "acquired", name, holder, valid_until()))
+        self.event_counts[f"acquired with {self.kind}"] += 1
         if random.random() < 0.5:
             self.pause("in a lock")
         if until := valid_until():
-            self.events.append(Event(now_ns(), "renewed", name, me, until))
+            self.events.append(Event(now_ns(), "renewed", name, holder, until))
 
-        self.events.append(Event(now_ns(), "released", name, me))
+        self.events.append(Event(now_ns(), "released", name, holder))
         self.actors.do(lock.release)
-        self.seen["released"] += 1
+        self.event_counts["released"] += 1
 
     def check_recovery(self) -> None:
         """Once all faults have ended, the first attempt must succeed, although its connections were reset."""
-        eventually(self.healed.exists, 120)
-        time.sleep(SHORTEST)
+        eventually(self.faults_ended_file.exists, 120)
+        time.sleep(MIN_PAUSE)
         lock = self.lock(f"only for {self.number}", 60)
         try:
             self.actors.do(partial(lock.acquire, blocking=False))
             self.actors.do(lock.release)  # raises if the lock was refused
         except ERRORS as error:
-            self.wrong.append(f"{self.kind} of worker {self.number} fails on healthy servers: {error!r}")
+            self.violations.append(f"{self.kind} of worker {self.number} fails on healthy servers: {error!r}")
 
     def run(self) -> dict[str, Any]:
         while time.monotonic() < self.until:
             try:
                 self.hold(f"{self.number}.{len(self.events)}")
             except ERRORS as error:
-                self.seen[type(error).__name__] += 1
+                self.event_counts[type(error).__name__] += 1
             self.pause("between locks")
         self.check_recovery()
 
@@ -116,11 +118,11 @@ class PausingWorker:
             self.actors.do(self.client.aclose)
         self.actors.close()
         redbolt.close()
-        return {"events": self.events, "seen": self.seen, "wrong": self.wrong}
+        return {"events": self.events, "event_counts": self.event_counts, "violations": self.violations}
 
 
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
-    given = json.loads(sys.argv[1])
-    os.environ["REDBOLT_ENGINE"] = given["engine_kind"]
-    print(json.dumps(PausingWorker(given).run()))
+    settings = json.loads(sys.argv[1])
+    os.environ["REDBOLT_ENGINE"] = settings["engine_kind"]
+    print(json.dumps(PausingWorker(settings).run()))

@@ -1,7 +1,7 @@
-"""Processes compete on PostgreSQL behind PgBouncer while things fail: ``python -m tests.long.history.sql``.
+"""Processes contend on PostgreSQL behind PgBouncer under faults: ``python -m tests.long.history.sql``.
 
-Holders note from when until when ``held`` was True, on one clock, and add to a counter in a verified
-transaction. The spans must not overlap, fences must rise, and no commit may be lost or made on old data.
+Holders record, on one clock, the time spans in which ``held`` was True, and increment a counter in a verified
+transaction. The spans must not overlap, fences must rise, and no commit may be lost or based on stale data.
 """
 
 import multiprocessing
@@ -22,12 +22,12 @@ from tests.support.databases import PgBouncer, PostgreSQL
 WORKERS, LEASE = 4, 1.0
 
 
-def work(url, number, rounds, victim, over, results):
+def work(url, number, hold_counts, victim, stop, results):
     """Worker ``victim`` stops itself once, between its read and its write."""
     spans = []
-    while not over.value:
+    while not stop.value:
         with suppress(LockError, psycopg.Error), Lock(url, "hot", LEASE) as lock:
-            began, fence = monotonic(), lock.fence
+            started, fence = monotonic(), lock.fence
             try:
                 with psycopg.connect(url, prepare_threshold=None) as connection:
                     [count] = connection.execute("SELECT count FROM counter").fetchone()
@@ -39,27 +39,31 @@ def work(url, number, rounds, victim, over, results):
                     lock.verify(connection)
             finally:
                 until = monotonic()
-                spans += [(began, until, fence)] if lock.held else []
-        rounds[number] = len(spans)
+                spans += [(started, until, fence)] if lock.held else []
+        hold_counts[number] = len(spans)
     results.put(spans)
 
 
 def main(cycles=2):
     context = multiprocessing.get_context("spawn")
-    rounds, victim, results = context.RawArray("i", WORKERS), context.RawValue("i", -1), context.Queue()
-    over = context.RawValue("b")
+    hold_counts, victim, results = context.RawArray("i", WORKERS), context.RawValue("i", -1), context.Queue()
+    stop = context.RawValue("b")
 
-    def wait_for_turns(numbers):
-        before = list(rounds)
-        eventually(lambda: all(rounds[at] > before[at] + 2 for at in numbers), 60, "each worker gets turns")
+    def wait_for_progress(numbers):
+        before = list(hold_counts)
+        eventually(
+            lambda: all(hold_counts[index] > before[index] + 2 for index in numbers),
+            60,
+            "each worker gets turns",
+        )
 
-    def frozen_holder():
+    def freeze_holder():
         victim.value = 0
         os.waitid(os.P_PID, workers[0].pid, os.WSTOPPED)
-        wait_for_turns(range(1, WORKERS))
+        wait_for_progress(range(1, WORKERS))
         os.kill(workers[0].pid, signal.SIGCONT)
 
-    def killed_connections():
+    def kill_connections():
         for _ in range(20):
             server.end_sessions()
             sleep(0.05)
@@ -73,24 +77,24 @@ def main(cycles=2):
             connection.execute("CREATE TABLE counter AS SELECT 0 AS count")
             connection.execute("CREATE TABLE commits (count int, fence bigint)")
         workers = [
-            context.Process(target=work, args=(pooler.url, at, rounds, victim, over, results))
-            for at in range(WORKERS)
+            context.Process(target=work, args=(pooler.url, index, hold_counts, victim, stop, results))
+            for index in range(WORKERS)
         ]
         try:
             for worker in workers:
                 worker.start()
-            for fault in (frozen_holder, killed_connections, crash) * cycles:
-                wait_for_turns(range(WORKERS))
+            for fault in (freeze_holder, kill_connections, crash) * cycles:
+                wait_for_progress(range(WORKERS))
                 fault()
-            wait_for_turns(range(WORKERS))
-            over.value = True
+            wait_for_progress(range(WORKERS))
+            stop.value = True
             spans = sorted(span for _ in workers for span in results.get(timeout=30))
         finally:
             for worker in workers:
                 worker.kill()
         commits = server.admin("SELECT count, fence FROM commits ORDER BY fence")
-    for (_, until, fence), (began, _, next_fence) in pairwise(spans):
-        assert until < began, f"two holders for {until - began:.3f} s"
+    for (_, until, fence), (started, _, next_fence) in pairwise(spans):
+        assert until < started, f"two holders for {until - started:.3f} s"
         assert fence < next_fence, f"the fence did not rise: {fence}, then {next_fence}"
     assert [count for count, _ in commits] == list(range(1, len(commits) + 1)), "a commit used old data"
     print(f"{len(spans)} holds, never two at once; {len(commits)} commits, none on old data")

@@ -1,4 +1,4 @@
-"""The calls of a `Stock` in a history, and the file in which processes write them down."""
+"""The calls of a `Stock` in a history, and the file in which the workers log them."""
 
 from __future__ import annotations
 
@@ -12,55 +12,56 @@ from typing import Any
 __all__ = [
     "ARTICLES",
     "DONE",
-    "HOT",
+    "HOT_ARTICLES",
     "LIMIT",
-    "LIMITED",
+    "LIMITED_PREFIX",
     "LOGGED",
     "LOGS",
     "LONG_TTL",
-    "OPEN",
+    "MARKER_PREFIX",
+    "MARKER_QUANTITY",
     "READS",
-    "REFUSED",
+    "REFUSED_OUTCOMES",
     "SHORT_TTLS",
-    "TICKET",
-    "TICKETS",
+    "UNKNOWN_OUTCOMES",
     "UNLOGGED",
     "Call",
-    "calls_in",
+    "read_calls",
 ]
 
 LOGGED, UNLOGGED = "logged:", "unlogged:"
 LOGS = {LOGGED: "changes", UNLOGGED: None}
-"""The log of each stock, by its prefix. A sale without one takes the shortest way through its script."""
+"""The log of each stock, by its prefix. A sale without a log takes the script's fast path."""
 
-ARTICLES = [f"article {number}" for number in range(12)]  # a cart of all has too long an answer for a vote
-HOT = ARTICLES[:3]
-TICKET, TICKETS = "ticket", 100
-"""An article whose name begins like this belongs to one delivery of that many, and to at most one sale of
-one. So its count tells how often each of the two was made.
+# The reply for a cart of all items is too long for a vote.
+ARTICLES = [f"article {number}" for number in range(12)]
+HOT_ARTICLES = ARTICLES[:3]
+MARKER_PREFIX, MARKER_QUANTITY = "ticket", 100
+"""A marker item belongs to one delivery of `MARKER_QUANTITY` units, and to at most one sale of one unit. So
+its count shows how often each of the two calls was executed.
 """
-LIMIT, LIMITED = 5, "limited"  # each call for a customer whose name begins like this has that limit
+LIMIT, LIMITED_PREFIX = 5, "limited"  # each call for a customer whose name has the prefix uses this limit
 SHORT_TTLS, LONG_TTL = (0.002, 0.02, 0.2), 3600  # seconds
 
 READS = ("available", "counts", "order", "reservations")
 DONE = "done"
-OPEN = ("killed", "cancelled", "OutcomeUnknown")
+UNKNOWN_OUTCOMES = ("killed", "cancelled", "OutcomeUnknown")
 """The outcomes of a call that may have changed the stock."""
-REFUSED = ("OutOfStock", "OverLimit", "OrderEnded", "OrderMismatch", "NodesUnavailable")
+REFUSED_OUTCOMES = ("OutOfStock", "OverLimit", "OrderEnded", "OrderMismatch", "NodesUnavailable")
 
 
 @dataclass
 class Call:
-    """A call, and what its caller was told.
+    """A call of a `Stock` method, with its outcome.
 
     Attributes:
         event: the name of the method.
         id: for a refund, that of the order; its own is ``refund``.
         cart: for a read, only its articles matter.
         prefix: that of the stock.
-        outcome: `DONE`, or one of `OPEN` or `REFUSED`.
-        answer: what it has returned, or the ``state`` of `OrderEnded`. An order is ``[id, state, cart]``.
-        begun, ended: its place in time among all calls.
+        outcome: `DONE`, or one of `UNKNOWN_OUTCOMES` or `REFUSED_OUTCOMES`.
+        result: what it has returned, or the ``state`` of `OrderEnded`. An order is ``[id, state, cart]``.
+        start_index, end_index: the positions of its start and its end in the call log.
     """
 
     event: str
@@ -71,26 +72,28 @@ class Call:
     ttl: float = 0
     prefix: str = LOGGED
     outcome: str = "killed"
-    answer: Any = None
-    begun: int = 0
-    ended: int = 0
+    result: Any = None
+    start_index: int = 0
+    end_index: int = 0
 
     @property
-    def may_have_ended_since(self) -> bool:
-        """A first copy that leaves no receipt may have its effect, and the next find the order ended."""
-        is_ended = self.outcome == "OrderEnded" and self.answer != "unknown"
+    def may_have_applied_before_retry(self) -> bool:
+        """Whether a first attempt without a receipt may have taken effect, before its retry found the order
+        ended.
+        """
+        is_ended = self.outcome == "OrderEnded" and self.result != "unknown"
         return is_ended and self.event in ("take", "reserve", "confirm")
 
 
-def calls_in(file: Path) -> dict[str, Call]:
-    """The calls that `tests.long.history.stock_clerk` has written down, by name."""
+def read_calls(file: Path) -> dict[str, Call]:
+    """Read the calls that `tests.long.history.stock_worker` has logged, by name."""
     calls: dict[str, Call] = {}
-    for place, line in enumerate(file.read_text().splitlines()):
+    for position, line in enumerate(file.read_text().splitlines()):
         with suppress(json.JSONDecodeError):  # a process was killed while it wrote
-            name, *told = json.loads(line)
+            name, *fields = json.loads(line)
             if name in calls:
-                calls[name].outcome, calls[name].answer = told
-                calls[name].ended = place
+                calls[name].outcome, calls[name].result = fields
+                calls[name].end_index = position
             else:
-                calls[name] = Call(*told, begun=place)
+                calls[name] = Call(*fields, start_index=position)
     return calls

@@ -1,4 +1,4 @@
-"""The log of a `Stock`, replayed, and compared with what each call was told."""
+"""Replays the log of a `Stock`, and compares it with the result of each call."""
 
 from __future__ import annotations
 
@@ -8,18 +8,26 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from tests.long.history.stock_calls import DONE, HOT, LIMIT, LIMITED, OPEN, READS, Call
+from tests.long.history.stock_calls import (
+    DONE,
+    HOT_ARTICLES,
+    LIMIT,
+    LIMITED_PREFIX,
+    READS,
+    UNKNOWN_OUTCOMES,
+    Call,
+)
 
-__all__ = ["Change", "Replay", "disagreements", "misreadings"]
+__all__ = ["Change", "Replay", "inconsistencies", "inconsistent_reads"]
 
-_FIRST = ("add", "set", "adjust", "take", "reserve")
-_WITH_CART = (*_FIRST, "change", "refund")
-_RESERVED = ("reserve", "extend", "change")
-_SOLD = ("take", "confirm", "refund")
-_MAY_FOLLOW = {
-    **dict.fromkeys(("confirm", "extend", "change", "release"), _RESERVED),
-    "cancel": (*_RESERVED, *_SOLD),
-    "refund": _SOLD,
+_INITIAL_EVENTS = ("add", "set", "adjust", "take", "reserve")
+_EVENTS_WITH_CART = (*_INITIAL_EVENTS, "change", "refund")
+_RESERVING_EVENTS = ("reserve", "extend", "change")
+_SELLING_EVENTS = ("take", "confirm", "refund")
+_ALLOWED_PREDECESSORS = {
+    **dict.fromkeys(("confirm", "extend", "change", "release"), _RESERVING_EVENTS),
+    "cancel": (*_RESERVING_EVENTS, *_SELLING_EVENTS),
+    "refund": _SELLING_EVENTS,
 }
 
 
@@ -35,237 +43,273 @@ class Change(NamedTuple):
     difference: Mapping[str, int] | None = None
 
 
-class _Level(NamedTuple):
-    """How much there is of an article: in its key, in all holds, and in those that outlast the history."""
+class _StockLevel(NamedTuple):
+    """The quantity of an item: in its key, in all holds, and in the holds that outlast the history."""
 
     in_key: int
     held: int
     held_for_long: int
 
 
-_Key = tuple[str, str, tuple[tuple[str, int], ...], str]
+_MatchKey = tuple[str, str, tuple[tuple[str, int], ...], str]
 
 
-def _key(one: Call | Change) -> _Key:
-    """What a call has in common with its entry."""
-    cart = tuple(sorted(one.cart.items())) if one.event in _WITH_CART else ()
-    return one.event, one.id, cart, one.customer if one.event in _FIRST else one.refund
+def _match_key(record: Call | Change) -> _MatchKey:
+    """Return the fields that match a call with its log entry."""
+    cart = tuple(sorted(record.cart.items())) if record.event in _EVENTS_WITH_CART else ()
+    return (
+        record.event,
+        record.id,
+        cart,
+        record.customer if record.event in _INITIAL_EVENTS else record.refund,
+    )
 
 
 class Replay:
-    """Where the goods are after the changes of a log. No reservation that ends after ``last_ms`` has expired.
+    """The state of a stock after the changes in its log. No reservation that ends after ``last_ms`` has
+    expired.
 
     Attributes:
         available, sold: quantities by article.
         holds: by article, the last change of each open reservation, by its id.
         states: the last event of each order.
-        left: for each kind of change, the counts that each of its entries has left.
+        counts_after: for each kind of change, the counts that each of its entries has left.
         keys: the kind of each entry.
         levels: those of the hot articles, before the first entry and after each.
-        wrong: the changes that must not have been made.
+        violations: the changes that must not have been made.
     """
 
     def __init__(self, changes: Iterable[Change], last_ms: int = 0) -> None:
         self.available, self.sold = Counter[str](), Counter[str]()
         self.holds: defaultdict[str, dict[str, Change]] = defaultdict(dict)
         self.states: dict[str, str] = {}
-        self.left: defaultdict[_Key, list[dict[str, int]]] = defaultdict(list)
-        self.keys: list[_Key] = []
-        self.levels = [dict.fromkeys(HOT, _Level(0, 0, 0))]
-        self.wrong: list[str] = []
+        self.counts_after: defaultdict[_MatchKey, list[dict[str, int]]] = defaultdict(list)
+        self.keys: list[_MatchKey] = []
+        self.levels = [dict.fromkeys(HOT_ARTICLES, _StockLevel(0, 0, 0))]
+        self.violations: list[str] = []
         self._last_ms = last_ms
         self._carts: defaultdict[str, Counter[str]] = defaultdict(Counter)  # what each order holds
         self._bought = Counter[tuple[str, str]]()  # by customer and article, since the limits were reset
-        self._of_this_sale: set[str] = set()
+        self._sold_since_reset: set[str] = set()
 
         for change in changes:
             self._apply(change)
-            self.keys.append(_key(change))
-            self.left[_key(change)].append({article: self.available[article] for article in change.cart})
-            self.levels.append({article: self._level(article) for article in HOT})
+            self.keys.append(_match_key(change))
+            self.counts_after[_match_key(change)].append(
+                {article: self.available[article] for article in change.cart}
+            )
+            self.levels.append({article: self._level(article) for article in HOT_ARTICLES})
 
     def reserved(self, article: str, after_ms: int = 0) -> int:
-        """How much the reservations hold that end after this time."""
+        """Return the quantity in the reservations that end after ``after_ms``."""
         return sum(hold.cart[article] for hold in self.holds[article].values() if hold.until > after_ms)
 
-    def share(self, customer: str, article: str, after_ms: int = 0) -> int:
+    def limit_usage(self, customer: str, article: str, after_ms: int = 0) -> int:
         """How much counts towards the limit of a customer, with the reservations that end after this time."""
         own = [hold for hold in self.holds[article].values() if hold.customer == customer]
         return self._bought[customer, article] + sum(one.cart[article] for one in own if one.until > after_ms)
 
-    def _level(self, article: str) -> _Level:
-        return _Level(self.available[article], self.reserved(article), self.reserved(article, self._last_ms))
+    def _level(self, article: str) -> _StockLevel:
+        return _StockLevel(
+            self.available[article], self.reserved(article), self.reserved(article, self._last_ms)
+        )
 
     def _apply(self, change: Change) -> None:
         event, before = change.event, self.states.get(change.id)
-        if before not in _MAY_FOLLOW.get(event, (None,)):
-            self.wrong.append(f"order {change.id} has {event} after {before}")
+        if before not in _ALLOWED_PREDECESSORS.get(event, (None,)):
+            self.violations.append(f"order {change.id} has {event} after {before}")
             return
         if change.id:
             self.states[change.id] = event
 
         if event == "reset_limits":
             self._bought.clear()
-            self._of_this_sale.clear()
+            self._sold_since_reset.clear()
         elif event == "expire":
             self._expire(change)
         elif event == "add":
             self.available.update(change.cart)
         elif event == "adjust":
-            self._count(change, dict(change.cart))
+            self._apply_difference(change, dict(change.cart))
             if any(
-                gone < 0 and self.available[one] + self.reserved(one) < 0 for one, gone in change.cart.items()
+                delta < 0 and self.available[one] + self.reserved(one) < 0
+                for one, delta in change.cart.items()
             ):
-                self.wrong.append(f"{change} has taken more than the shelf had")
+                self.violations.append(f"{change} has taken more than the shelf had")
         elif event == "set":
-            shelf = {article: self.available[article] + self.reserved(article) for article in change.cart}
-            self._count(change, {article: change.cart[article] - shelf[article] for article in shelf})
+            on_hand = {article: self.available[article] + self.reserved(article) for article in change.cart}
+            self._apply_difference(
+                change, {article: change.cart[article] - on_hand[article] for article in on_hand}
+            )
         else:
             self._move(change, before)
 
-    def _count(self, change: Change, difference: dict[str, int]) -> None:
+    def _apply_difference(self, change: Change, difference: dict[str, int]) -> None:
         self.available.update(difference)
         # A change also lists, with 0, the articles that another change has removed meanwhile.
         if change.difference is not None and Counter(change.difference) != Counter(difference):
-            self.wrong.append(f"{change} has changed the counts by {difference}")
+            self.violations.append(f"{change} has changed the counts by {difference}")
 
     def _move(self, change: Change, before: str | None) -> None:
-        """Take the goods from where the order has them, and put them where the change says."""
+        """Move an order's items from their previous state (reserved or sold) to the state after the
+        change.
+        """
         old = self._carts.pop(change.id, Counter())
-        given = Counter(change.cart)
+        cart = Counter(change.cart)
         if change.event == "refund":
-            new = old - given
-            fits = given <= old
+            new = old - cart
+            is_consistent = cart <= old
         else:
-            new = Counter() if change.event in ("cancel", "release") else given
-            fits = before is None or change.event == "change" or given == old
-        if not fits:
-            self.wrong.append(f"{change} is of an order that holds {dict(old)}")
+            new = Counter() if change.event in ("cancel", "release") else cart
+            is_consistent = before is None or change.event == "change" or cart == old
+        if not is_consistent:
+            self.violations.append(f"{change} is of an order that holds {dict(old)}")
         if change.id:
             self._carts[change.id] = new
 
-        if before in _RESERVED:
+        if before in _RESERVING_EVENTS:
             for article in old:
                 del self.holds[article][change.id]
         else:
             self._sell(change, old, -1)
         if change.event in ("take", "confirm"):
-            self._of_this_sale.add(change.id)
-        if change.event in _RESERVED:
+            self._sold_since_reset.add(change.id)
+        if change.event in _RESERVING_EVENTS:
             for article in new:
                 self.holds[article][change.id] = change
         else:
             self._sell(change, new, 1)
 
-        self._count(change, {article: old[article] - new[article] for article in old | new})
+        self._apply_difference(change, {article: old[article] - new[article] for article in old | new})
         for article in new - old:
             self._check_taken(change, article)
 
     def _sell(self, change: Change, cart: Mapping[str, int], sign: int) -> None:
         for article, quantity in cart.items():
             self.sold[article] += sign * quantity
-            if change.id in self._of_this_sale:
+            if change.id in self._sold_since_reset:
                 self._bought[change.customer, article] += sign * quantity
 
     def _check_taken(self, change: Change, article: str) -> None:
         if self.available[article] < 0:
-            self.wrong.append(f"{change} leaves {self.available[article]} of {article}")
-        if change.customer.startswith(LIMITED) and (share := self.share(change.customer, article)) > LIMIT:
-            self.wrong.append(f"{change} gives its customer {share} of {article}")
+            self.violations.append(f"{change} leaves {self.available[article]} of {article}")
+        if (
+            change.customer.startswith(LIMITED_PREFIX)
+            and (limit_usage := self.limit_usage(change.customer, article)) > LIMIT
+        ):
+            self.violations.append(f"{change} gives its customer {limit_usage} of {article}")
 
     def _expire(self, change: Change) -> None:
         ((article, quantity),) = change.cart.items()
-        ended = [hold for hold in self.holds[article].values() if hold.until <= change.until]
-        for hold in ended:
+        expired = [hold for hold in self.holds[article].values() if hold.until <= change.until]
+        for hold in expired:
             del self.holds[article][hold.id]
             self.states[hold.id] = "expire"
         self.available[article] += quantity
-        if quantity != (held := sum(hold.cart[article] for hold in ended)):
-            self.wrong.append(f"{quantity} of {article} came back at {change.until}, and {held} had expired")
+        if quantity != (held := sum(hold.cart[article] for hold in expired)):
+            self.violations.append(
+                f"{quantity} of {article} came back at {change.until}, and {held} had expired"
+            )
 
 
 # ---- changes ----
 
 
-def _by_key(calls: Iterable[Call]) -> dict[_Key, list[Call]]:
-    alike: dict[_Key, list[Call]] = {}
+def _group_by_key(calls: Iterable[Call]) -> dict[_MatchKey, list[Call]]:
+    calls_by_key: dict[_MatchKey, list[Call]] = {}
     for call in calls:
         if call.event not in READS:
-            alike.setdefault(_key(call), []).append(call)
-    return alike
+            calls_by_key.setdefault(_match_key(call), []).append(call)
+    return calls_by_key
 
 
-def _for_sale(counts: Mapping[str, int]) -> dict[str, int]:
-    """After a recount a key may be negative. Releases differ in whether they say so."""
+def _clamp_to_zero(counts: Mapping[str, int]) -> dict[str, int]:
+    """After a `set`, a count may be negative. Releases differ in whether they report negative counts."""
     return {article: max(0, count) for article, count in counts.items()}
 
 
-def disagreements(calls: Iterable[Call], replay: Replay) -> Iterator[str]:
-    """Where the log differs from what the calls that change something were told."""
-    alike = _by_key(calls)
-    yield from (f"nobody has called {key}" for key in replay.left if key not in alike and key[0] != "expire")
-    for key, same in alike.items():
+def inconsistencies(calls: Iterable[Call], replay: Replay) -> Iterator[str]:
+    """Yield the differences between the log and the results of the calls that write."""
+    calls_by_key = _group_by_key(calls)
+    yield from (
+        f"nobody has called {key}"
+        for key in replay.counts_after
+        if key not in calls_by_key and key[0] != "expire"
+    )
+    for key, equal_calls in calls_by_key.items():
         event, id, *_ = key
-        left = [_for_sale(counts) for counts in replay.left.get(key, [])]
-        least, most = _bounds(same, alike.get(("confirm", id, (), ""), []))
-        if not least <= len(left) <= most:
-            outcomes = dict(Counter(call.outcome for call in same))
-            yield f"{key} is in the log {len(left)} times, and its calls were told {outcomes}"
+        counts_after = [_clamp_to_zero(counts) for counts in replay.counts_after.get(key, [])]
+        min_entries, max_entries = _entry_count_bounds(
+            equal_calls, calls_by_key.get(("confirm", id, (), ""), [])
+        )
+        if not min_entries <= len(counts_after) <= max_entries:
+            outcomes = dict(Counter(call.outcome for call in equal_calls))
+            yield f"{key} is in the log {len(counts_after)} times, and its calls were told {outcomes}"
 
-        # A change to the cart that the order has already gets the counts of another entry.
-        has_counts = left and event in _WITH_CART and (event != "change" or len(same) == len(left))
-        for call in same:
-            if call.outcome == DONE and has_counts and _for_sale(call.answer) not in left:
-                yield f"{call} has other counts than the log: {left[:3]}"
-            if call.answer == "expired" and replay.states.get(id) not in (*_RESERVED, "expire"):
+        # A `change` to the cart that the order already has returns the counts of another entry.
+        has_counts = (
+            counts_after
+            and event in _EVENTS_WITH_CART
+            and (event != "change" or len(equal_calls) == len(counts_after))
+        )
+        for call in equal_calls:
+            if call.outcome == DONE and has_counts and _clamp_to_zero(call.result) not in counts_after:
+                yield f"{call} has other counts than the log: {counts_after[:3]}"
+            if call.result == "expired" and replay.states.get(id) not in (*_RESERVING_EVENTS, "expire"):
                 yield f"order {id} was told that it has expired, and has {replay.states.get(id)}"
 
 
-def _bounds(same: list[Call], confirms: list[Call]) -> tuple[int, int]:
-    """How many entries equal calls may have written: at least, and at most."""
-    event = same[0].event
-    done = [call for call in same if call.outcome == DONE and call.answer is not False]
-    most = len(done) + sum(call.outcome in OPEN or call.may_have_ended_since for call in same)
+def _entry_count_bounds(equal_calls: list[Call], confirms: list[Call]) -> tuple[int, int]:
+    """Return the minimum and maximum number of log entries that identical calls may have written."""
+    event = equal_calls[0].event
+    done = [call for call in equal_calls if call.outcome == DONE and call.result is not False]
+    max_entries = len(done) + sum(
+        call.outcome in UNKNOWN_OUTCOMES or call.may_have_applied_before_retry for call in equal_calls
+    )
     if event == "extend":  # it writes nothing once the goods are sold
-        return sum(all(call.ended < one.begun for one in confirms) for call in done), most
+        return sum(all(call.end_index < one.start_index for one in confirms) for call in done), max_entries
     if event == "change":  # it writes nothing if the order has that cart
-        return 0, most
+        return 0, max_entries
     if event in ("cancel", "release"):  # only one may return True
-        return len(done), min(most, 1)
+        return len(done), min(max_entries, 1)
 
-    has_id = same[0].refund if event == "refund" else same[0].id
-    return (min(len(done), 1), min(most, 1)) if has_id else (len(done), most)
+    has_id = equal_calls[0].refund if event == "refund" else equal_calls[0].id
+    return (min(len(done), 1), min(max_entries, 1)) if has_id else (len(done), max_entries)
 
 
 # ---- reads ----
 
 
-def misreadings(calls: list[Call], replay: Replay) -> Iterator[str]:
-    """The answers of ``available`` and ``counts`` that fit no point of the log while their call lasted."""
-    alike = _by_key(calls)
-    never = 1 + max(max(call.begun, call.ended) for call in calls)
-    begun, ended = [], []  # between which places each entry was written
+def inconsistent_reads(calls: list[Call], replay: Replay) -> Iterator[str]:
+    """Yield the results of ``available`` and ``counts`` that match no state of the log during the call."""
+    calls_by_key = _group_by_key(calls)
+    never = 1 + max(max(call.start_index, call.end_index) for call in calls)
+    earliest, latest = [], []  # the positions in the call log between which each entry was written
     for key in replay.keys:
-        same = alike.get(key, [])
-        answered = [call.ended for call in same if call.outcome == DONE and key[0] in _FIRST and key[1]]
-        begun.append(min((call.begun for call in same), default=0))
-        ended.append(min(answered, default=never))
-    begun = list(itertools.accumulate(begun, max))
-    ended = list(itertools.accumulate(reversed(ended), min))[::-1]
+        equal_calls = calls_by_key.get(key, [])
+        end_indexes = [
+            call.end_index
+            for call in equal_calls
+            if call.outcome == DONE and key[0] in _INITIAL_EVENTS and key[1]
+        ]
+        earliest.append(min((call.start_index for call in equal_calls), default=0))
+        latest.append(min(end_indexes, default=never))
+    earliest = list(itertools.accumulate(earliest, max))
+    latest = list(itertools.accumulate(reversed(latest), min))[::-1]
 
     for call in calls:
         if call.event in ("available", "counts") and call.outcome == DONE:
-            first = bisect.bisect_left(ended, call.begun)
-            last = bisect.bisect_left(begun, call.ended)
-            if not any(_fits(call, levels) for levels in replay.levels[first : last + 1]):
+            first = bisect.bisect_left(latest, call.start_index)
+            last = bisect.bisect_left(earliest, call.end_index)
+            if not any(_is_consistent_read(call, levels) for levels in replay.levels[first : last + 1]):
                 yield f"{call} fits none of the entries {first} to {last} of the log"
 
 
-def _fits(read: Call, levels: Mapping[str, _Level]) -> bool:
+def _is_consistent_read(read: Call, levels: Mapping[str, _StockLevel]) -> bool:
     """Whether a read can have found these levels. Any short hold may have expired without an entry."""
     for article in read.cart:
         in_key, held, held_for_long = levels[article]
-        available, reserved = read.answer[article] if read.event == "counts" else (read.answer, None)
+        available, reserved = read.result[article] if read.event == "counts" else (read.result, None)
         possible = [one for one in range(held_for_long, held + 1) if reserved in (None, one)]
         if max(0, available) not in [max(0, in_key + held - one) for one in possible]:
             return False

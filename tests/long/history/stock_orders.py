@@ -1,7 +1,7 @@
-"""What the calls of each order were told, compared with a model of an order. This needs no log.
+"""Checks that the calls of each order are linearizable, against a model of an order. This needs no log.
 
-There must be a sequence of the calls in which the model gives each its answer, and in which no call precedes
-one that had ended before it began. A call with an open outcome may be anywhere after its beginning, or
+There must be a sequence of the calls in which the model gives each its result, and in which no call precedes
+one that had ended before it began. A call with an unknown outcome may be anywhere after its start, or
 missing. A short reservation may expire at any point.
 """
 
@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from tests.long.history.stock_calls import DONE, LONG_TTL, OPEN, Call
+from tests.long.history.stock_calls import DONE, LONG_TTL, UNKNOWN_OUTCOMES, Call
 
-__all__ = ["impossible_orders"]
+__all__ = ["non_linearizable_orders"]
 
-_OF_AN_ORDER = ("take", "reserve", "confirm", "extend", "change", "cancel", "release", "refund", "order")
-_TOO_LITTLE = ("OutOfStock", "OverLimit")
-_ENDINGS = {"unknown": ("unknown",), "barred": ("unknown", "cancelled")}
+_ORDER_EVENTS = ("take", "reserve", "confirm", "extend", "change", "cancel", "release", "refund", "order")
+_SHORTAGE_OUTCOMES = ("OutOfStock", "OverLimit")
+_STATES_WITHOUT_ORDER = {"unknown": ("unknown",), "barred": ("unknown", "cancelled")}
 """The `OrderEnded.state` for an id without an order. It is barred if it was cancelled while unknown."""
 
 
@@ -29,7 +29,7 @@ class _Order(NamedTuple):
     may_expire: bool = False
     refunds: frozenset[str] = frozenset()
 
-    def ended(self, state: str) -> _Order:
+    def with_final_state(self, state: str) -> _Order:
         return _Order(state, refunds=self.refunds)
 
 
@@ -48,7 +48,7 @@ def _apply(order: _Order, call: Call) -> tuple[str, _Order]:
         if order.state == "unknown":
             return DONE, _Order("barred")
         has_goods = is_reserved or (order.state == "sold" and event == "cancel")
-        return DONE, order.ended("cancelled") if has_goods else order
+        return DONE, order.with_final_state("cancelled") if has_goods else order
 
     if order.state == "unknown" and event == "take":
         return DONE, _Order("sold", _frozen(call.cart))
@@ -81,12 +81,12 @@ def _refund(order: _Order, call: Call) -> tuple[str, _Order]:
     return DONE, _Order("sold" if rest else "cancelled", _frozen(rest), refunds=refunds)
 
 
-def _after(order: _Order, call: Call) -> _Order | None:
-    """The order after a call; None if the call cannot have got its answer from this one."""
+def _order_after(order: _Order, call: Call) -> _Order | None:
+    """Return the order after a call, or None if the call's result is impossible for this order."""
     outcome, after = _apply(order, call)
-    if call.outcome in OPEN:
+    if call.outcome in UNKNOWN_OUTCOMES:
         return after
-    if call.outcome in _TOO_LITTLE:
+    if call.outcome in _SHORTAGE_OUTCOMES:
         return order if after.cart != order.cart and after.cart else None
     if call.event == "change" and call.outcome == "OrderMismatch":
         return order if order.state == "sold" else None
@@ -94,86 +94,97 @@ def _after(order: _Order, call: Call) -> _Order | None:
         return None
 
     if outcome == "OrderEnded":
-        fits = call.answer in _ENDINGS.get(order.state, (order.state,))
+        is_consistent = call.result in _STATES_WITHOUT_ORDER.get(order.state, (order.state,))
     elif call.event in ("cancel", "release"):
-        fits = call.answer == (after.cart != order.cart)
+        is_consistent = call.result == (after.cart != order.cart)
     elif call.event == "order":
-        fits = call.answer == (None if order.state in _ENDINGS else [call.id, order.state, dict(order.cart)])
+        is_consistent = call.result == (
+            None if order.state in _STATES_WITHOUT_ORDER else [call.id, order.state, dict(order.cart)]
+        )
     else:
-        fits = True
-    return after if fits else None
+        is_consistent = True
+    return after if is_consistent else None
 
 
 def _end_of(call: Call) -> float:
-    return math.inf if call.outcome in OPEN else call.ended
+    return math.inf if call.outcome in UNKNOWN_OUTCOMES else call.end_index
 
 
-def _only_looks(call: Call) -> bool:
-    return call.event == "order" or call.outcome not in (DONE, *OPEN)
+def _is_read_only(call: Call) -> bool:
+    return call.event == "order" or call.outcome not in (DONE, *UNKNOWN_OUTCOMES)
 
 
-def _is_possible(calls: list[Call]) -> bool:
-    """Search for a sequence, depth first."""
+def _is_linearizable(calls: list[Call]) -> bool:
+    """Search depth-first for a valid sequence of the calls."""
     calls = sorted(calls, key=_end_of)
-    kinds = [repr(replace(call, begun=0, ended=0)) for call in calls]
+    signatures = [repr(replace(call, start_index=0, end_index=0)) for call in calls]
     stack = [(_Order(), tuple(range(len(calls))))]
     seen = set(stack)
     while stack:
-        order, left = stack.pop()
-        if not left or calls[left[0]].outcome in OPEN:
+        order, remaining = stack.pop()
+        if not remaining or calls[remaining[0]].outcome in UNKNOWN_OUTCOMES:
             return True
 
-        for step in _steps(order, left, calls, kinds):
+        for step in _next_steps(order, remaining, calls, signatures):
             if step not in seen:
                 seen.add(step)
                 stack.append(step)
     return False
 
 
-def _steps(
-    order: _Order, left: tuple[int, ...], calls: list[Call], kinds: list[str]
+def _next_steps(
+    order: _Order, remaining: tuple[int, ...], calls: list[Call], signatures: list[str]
 ) -> list[tuple[_Order, tuple[int, ...]]]:
-    """What may come next, the likeliest last. Of equal calls, only the first to end needs to be tried."""
-    steps = [(order.ended("expired"), left)] if order.may_expire else []
-    ready = {kinds[at]: at for at in reversed(left) if calls[at].begun <= calls[left[0]].ended}
-    for at in sorted(ready.values(), reverse=True):
-        call = calls[at]
-        after = _after(order, call)
-        if after is None or (after == order and call.outcome in OPEN):
+    """Return the possible next steps, the likeliest last. Among identical calls, only the first to end needs
+    to be tried.
+    """
+    steps = [(order.with_final_state("expired"), remaining)] if order.may_expire else []
+    ready = {
+        signatures[index]: index
+        for index in reversed(remaining)
+        if calls[index].start_index <= calls[remaining[0]].end_index
+    }
+    for index in sorted(ready.values(), reverse=True):
+        call = calls[index]
+        after = _order_after(order, call)
+        if after is None or (after == order and call.outcome in UNKNOWN_OUTCOMES):
             continue
 
-        step = after, tuple(other for other in left if other != at)
-        may_matter_later = call.event in ("change", "extend", "refund") and not _only_looks(call)
+        step = after, tuple(other for other in remaining if other != index)
+        may_matter_later = call.event in ("change", "extend", "refund") and not _is_read_only(call)
         if after == order and not may_matter_later:
             return [step]
         steps.append(step)
     return steps
 
 
-def _parts_of(call: Call) -> Iterator[Call]:
-    """What a call says about single orders."""
+def _split_by_order(call: Call) -> Iterator[Call]:
+    """Split a call into calls that each concern a single order."""
     if call.event == "reservations" and call.outcome == DONE:
-        for order in call.answer:
-            yield replace(call, event="order", id=order[0], cart={}, answer=order)
-    elif call.event in _OF_AN_ORDER and call.id and call.outcome != "NodesUnavailable":
+        for order in call.result:
+            yield replace(call, event="order", id=order[0], cart={}, result=order)
+    elif call.event in _ORDER_EVENTS and call.id and call.outcome != "NodesUnavailable":
         yield call
-        if call.may_have_ended_since:
-            yield replace(call, outcome=OPEN[0], answer=None)
+        if call.may_have_applied_before_retry:
+            yield replace(call, outcome=UNKNOWN_OUTCOMES[0], result=None)
 
 
-def impossible_orders(calls: Iterable[Call]) -> Iterator[str]:
-    """The orders of one stock whose answers fit no sequence of their calls."""
+def non_linearizable_orders(calls: Iterable[Call]) -> Iterator[str]:
+    """Yield the orders of one stock whose results match no sequence of their calls."""
     by_id: defaultdict[str, list[Call]] = defaultdict(list)
     for call in calls:
-        for part in _parts_of(call):
+        for part in _split_by_order(call):
             by_id[part.id].append(part)
 
-    for id, own in by_id.items():
-        firsts = [call.answer for call in own if call.event in ("take", "reserve") and call.outcome == DONE]
-        if any(answer != firsts[0] for answer in firsts):
-            yield f"the repeats of order {id} have got different answers: {firsts}"
-        if not _is_possible(own):
-            told = [
-                (call.event, call.cart, call.outcome, call.answer, call.begun, call.ended) for call in own
+    for id, order_calls in by_id.items():
+        first_results = [
+            call.result for call in order_calls if call.event in ("take", "reserve") and call.outcome == DONE
+        ]
+        if any(result != first_results[0] for result in first_results):
+            yield f"the repeats of order {id} have got different answers: {first_results}"
+        if not _is_linearizable(order_calls):
+            summary = [
+                (call.event, call.cart, call.outcome, call.result, call.start_index, call.end_index)
+                for call in order_calls
             ]
-            yield f"no sequence explains what order {id} was told: {told}"
+            yield f"no sequence explains what order {id} was told: {summary}"

@@ -1,7 +1,7 @@
 """Sessions compete on three ZooKeeper servers that fail: ``python -m tests.long.history.zookeeper``.
 
-Holders note from when until when ``held`` was True, on one clock. These spans must not overlap, fences must
-rise, each call must end within its limit, and each client must get a lock again after each fault.
+Holders record, on one clock, the time spans in which ``held`` was True. These spans must not overlap, fences
+must rise, each call must end within its timeout, and each client must get a lock again after each fault.
 """
 
 import logging
@@ -18,39 +18,39 @@ from tests.support.clients import SLACK, eventually
 from tests.support.timing_checks import TimingFailure
 from tests.support.zookeeper import ZooKeepers
 
-SESSION, WAIT = 2.0, 0.5
+SESSION_TIMEOUT, BLOCKING_TIMEOUT = 2.0, 0.5
 
 
 class Client:
-    """Acquires a lock again and again. A stubborn one keeps it until it is lost."""
+    """Acquires a lock in a loop. With ``holds_until_lost``, it keeps the lock until it is lost."""
 
-    def __init__(self, number, url, name, stubborn):
+    def __init__(self, number, url, name, holds_until_lost):
         self.lock = zookeeper.Lock(
-            url, name, SESSION + number / 1000, blocking_timeout=WAIT
-        )  # its own session
-        self.stubborn, self.spans, self.late, self.held_at = stubborn, [], [], 0.0
+            url, name, SESSION_TIMEOUT + number / 1000, blocking_timeout=BLOCKING_TIMEOUT
+        )  # a distinct timeout gives it its own session
+        self.holds_until_lost, self.spans, self.late_calls, self.held_at = holds_until_lost, [], [], 0.0
         self.last_outcome = None
 
-    def timed(self, call, limit):
-        began, result = monotonic(), None
+    def timed_call(self, call, timeout):
+        started, result = monotonic(), None
         try:
             result = self.last_outcome = call()
         except LockError as error:
             self.last_outcome = repr(error)
-        if (took := monotonic() - began) > limit + SLACK:
-            self.late.append((call.__name__, took))
+        if (elapsed := monotonic() - started) > timeout + SLACK:
+            self.late_calls.append((call.__name__, elapsed))
         return result
 
-    def run(self, over):
-        while not over.wait(0.02):
-            if not self.timed(self.lock.acquire, WAIT + 2):
+    def run(self, stop):
+        while not stop.wait(0.02):
+            if not self.timed_call(self.lock.acquire, BLOCKING_TIMEOUT + 2):
                 continue
-            began = now = monotonic()
-            while self.lock.held and (self.stubborn or now < began + 0.03) and not over.wait(0.01):
+            started = now = monotonic()
+            while self.lock.held and (self.holds_until_lost or now < started + 0.03) and not stop.wait(0.01):
                 self.held_at, now = now, monotonic()
-            if self.held_at >= began:
-                self.spans.append((self.lock.name, began, self.held_at, self.lock.fence))
-            self.timed(self.lock.release, 1)
+            if self.held_at >= started:
+                self.spans.append((self.lock.name, started, self.held_at, self.lock.fence))
+            self.timed_call(self.lock.release, 1)
 
 
 def cut_off_follower(servers, undo):
@@ -59,19 +59,19 @@ def cut_off_follower(servers, undo):
 
 
 def frozen_server(servers, undo):
-    servers.pause(at := servers.modes().index("follower"))
-    undo(servers.resume, at)
+    servers.pause(index := servers.modes().index("follower"))
+    undo(servers.resume, index)
 
 
 def new_leader(servers, undo):
-    servers.kill(at := servers.modes().index("leader"))
-    undo(servers.start, at)
+    servers.kill(index := servers.modes().index("leader"))
+    undo(servers.start, index)
 
 
 def outage(servers, undo):
-    for at in range(3):
-        servers.kill(at)
-        undo(servers.start, at)
+    for index in range(3):
+        servers.kill(index)
+        undo(servers.start, index)
 
 
 def nodes_below(client, folder):
@@ -86,14 +86,14 @@ def nodes_below(client, folder):
 
 
 def report(servers, stuck):
-    """Print what tells a stuck client from a forgotten node, and both from servers that disagree."""
+    """Print diagnostics that distinguish a stuck client, a leaked znode, and servers that disagree."""
     for client in stuck:
         print(f"stuck: {client.lock.name}; its last call gave {client.last_outcome}")
-    for at, mode in enumerate(servers.modes()):
-        print(f"server {at}: {mode or 'does not serve'}")
+    for index, mode in enumerate(servers.modes()):
+        print(f"server {index}: {mode or 'does not serve'}")
         if mode:
             with ExitStack() as stack:
-                client = KazooClient(servers.url_of(at).removeprefix("zk://"))
+                client = KazooClient(servers.url_of(index).removeprefix("zk://"))
                 stack.callback(client.close)
                 stack.callback(client.stop)
                 client.start()
@@ -116,31 +116,33 @@ def wait_for_recovery(servers, clients):
 
 def main():
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
-    over = threading.Event()
+    stop = threading.Event()
     with ZooKeepers(3, partitionable=True) as servers, ThreadPoolExecutor(9) as pool:
-        holders = [Client(at, servers.url_of(at), f"near:{at}", True) for at in range(3)]
-        holders += [Client(at, servers.url, "hot", False) for at in range(3)]
-        rivals = [Client(at, servers.url_of(*{0, 1, 2} - {at}), f"near:{at}", False) for at in range(3)]
-        runs = [pool.submit(client.run, over) for client in holders + rivals]
+        holders = [Client(index, servers.url_of(index), f"near:{index}", True) for index in range(3)]
+        holders += [Client(index, servers.url, "hot", False) for index in range(3)]
+        contenders = [
+            Client(index, servers.url_of(*{0, 1, 2} - {index}), f"near:{index}", False) for index in range(3)
+        ]
+        runs = [pool.submit(client.run, stop) for client in holders + contenders]
         try:
             wait_for_recovery(servers, holders)
             for fault in cut_off_follower, frozen_server, new_leader, outage:
                 with ExitStack() as stack:
                     fault(servers, stack.callback)
-                    over.wait(2 * SESSION)
+                    stop.wait(2 * SESSION_TIMEOUT)
                 wait_for_recovery(servers, holders)
                 print(f"recovered: {fault.__name__}", flush=True)
         finally:
-            over.set()
+            stop.set()
             for run in runs:
                 run.result()
             zookeeper.close()
-    spans = sorted(span for client in holders + rivals for span in client.spans)
-    for (name, _, until, fence), (next_name, began, _, next_fence) in pairwise(spans):
-        assert name != next_name or until < began, f"two holders of {name} for {until - began:.3f} s"
+    spans = sorted(span for client in holders + contenders for span in client.spans)
+    for (name, _, until, fence), (next_name, started, _, next_fence) in pairwise(spans):
+        assert name != next_name or until < started, f"two holders of {name} for {until - started:.3f} s"
         assert name != next_name or fence < next_fence, f"the fence of {name} did not rise"
-    late = [call for client in holders + rivals for call in client.late]
-    assert not late, late
+    late_calls = [call for client in holders + contenders for call in client.late_calls]
+    assert not late_calls, late_calls
     print(f"{len(spans)} holds, never two at once; each call ended in time")
 
 

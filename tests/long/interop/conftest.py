@@ -16,14 +16,14 @@ from tests.support.npm import Peer
 from tests.support.redisson import JavaPeer, JavaRedisson
 
 
-def _required() -> bool:
+def _are_peers_required() -> bool:
     """Whether a missing peer library is a failure: in CI, or if the environment requires it."""
     return bool(os.environ.get("CI") or os.environ.get("REDBOLT_REQUIRE_PEERS"))
 
 
-def _require(reason: str | None) -> None:
+def _skip_or_fail(reason: str | None) -> None:
     """Skip the test for that reason, if any; fail it if peer libraries are required."""
-    if reason is not None and _required():
+    if reason is not None and _are_peers_required():
         pytest.fail(f"{reason}; REDBOLT_REQUIRE_PEERS or CI is set, so it must be there")
     if reason is not None:
         pytest.skip(reason)
@@ -31,12 +31,12 @@ def _require(reason: str | None) -> None:
 
 def require_node() -> None:
     """Skip or fail the test if Node is missing."""
-    _require(npm.missing())
+    _skip_or_fail(npm.missing())
 
 
 def require_java() -> None:
     """Skip or fail the test if Java or Maven is missing."""
-    _require(redisson.missing())
+    _skip_or_fail(redisson.missing())
 
 
 @pytest.fixture(scope="session")
@@ -65,15 +65,15 @@ def node_redlock(redlock_peer: Peer) -> Iterator[Callable[..., NodeRedlock]]:
     """A function that makes a Redlock of npm ``redlock`` on some servers: ``node_redlock(server, ...,
     retryCount=3)``.
     """
-    made: list[NodeRedlock] = []
+    clients: list[NodeRedlock] = []
 
     def make(*servers: HasAddress, **settings: float) -> NodeRedlock:
-        made.append(NodeRedlock(redlock_peer, servers, **settings))
-        return made[-1]
+        clients.append(NodeRedlock(redlock_peer, servers, **settings))
+        return clients[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for client in clients:
+        client.close()
 
 
 @pytest.fixture
@@ -81,15 +81,15 @@ def node_redisson(redisson_peer: Peer) -> Iterator[Callable[..., NodeRedisson]]:
     """A function that makes a client of npm ``node-redisson`` with its own UUID: ``node_redisson(server)``,
     or ``node_redisson(server, watchdog_ms=300)``.
     """
-    made: list[NodeRedisson] = []
+    clients: list[NodeRedisson] = []
 
     def make(server: HasAddress, **options: Any) -> NodeRedisson:
-        made.append(NodeRedisson(redisson_peer, server, **options))
-        return made[-1]
+        clients.append(NodeRedisson(redisson_peer, server, **options))
+        return clients[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for client in clients:
+        client.close()
 
 
 @pytest.fixture(scope="session")
@@ -105,15 +105,15 @@ def java_redisson(java_peer: JavaPeer) -> Iterator[Callable[..., JavaRedisson]]:
     """A function that makes a client of Redisson for Java with its own id: ``java_redisson(server)``, or
     ``java_redisson(server, watchdog_ms=300)``.
     """
-    made: list[JavaRedisson] = []
+    clients: list[JavaRedisson] = []
 
     def make(server: HasAddress, **options: Any) -> JavaRedisson:
-        made.append(JavaRedisson(java_peer, server, **options))
-        return made[-1]
+        clients.append(JavaRedisson(java_peer, server, **options))
+        return clients[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for client in clients:
+        client.close()
 
 
 @pytest.fixture

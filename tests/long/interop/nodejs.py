@@ -41,7 +41,7 @@ class NodeRedlock:
             PeerError: the call failed for another reason.
         """
         try:
-            found = self._peer.call(
+            reply = self._peer.call(
                 "acquire",
                 client=self._client,
                 resources=names,
@@ -50,10 +50,10 @@ class NodeRedlock:
                 timeout=timeout,
             )
         except PeerError as error:
-            if _refused(error):
+            if _is_refusal(error):
                 return None
             raise
-        return RedlockLock(self._peer, found)
+        return RedlockLock(self._peer, reply)
 
     def close(self) -> None:
         """Close its connections."""
@@ -68,40 +68,42 @@ class RedlockLock:
         valid_ms: the validity that the library has calculated.
     """
 
-    def __init__(self, peer: Peer, found: dict[str, Any]) -> None:
+    def __init__(self, peer: Peer, reply: dict[str, Any]) -> None:
         self._peer = peer
-        self._take(found)
+        self._update(reply)
 
-    def _take(self, found: dict[str, Any]) -> None:
-        self._number = found["lock"]
-        self.token: bytes = found["value"].encode()
-        self.valid_ms: int = found["valid_ms"]
+    def _update(self, reply: dict[str, Any]) -> None:
+        self._handle = reply["lock"]
+        self.token: bytes = reply["value"].encode()
+        self.valid_ms: int = reply["valid_ms"]
 
     def release(self) -> bool:
         """Release the lock. Returns whether a quorum of nodes still held it."""
-        return self._ask("release") is not False
+        return self._call("release") is not False
 
     def extend(self, ttl_ms: int) -> bool:
         """Set a new lease length. Returns whether a quorum of nodes still held the lock."""
-        found = self._ask("extend", ttl_ms=ttl_ms)
-        if found is False:
+        reply = self._call("extend", ttl_ms=ttl_ms)
+        if reply is False:
             return False
-        self._take(found)
+        self._update(reply)
         return True
 
-    def _ask(self, op: str, **args: Any) -> Any:
+    def _call(self, op: str, **args: Any) -> Any:
         try:
-            return self._peer.call(op, lock=self._number, settings={}, **args)
+            return self._peer.call(op, lock=self._handle, settings={}, **args)
         except PeerError as error:
-            if _refused(error):
+            if _is_refusal(error):
                 return False
             raise
 
 
-def _refused(error: PeerError) -> bool:
+def _is_refusal(error: PeerError) -> bool:
     """Whether every failed vote came from a server that replied that the lock is held."""
-    said = [cause.partition(":")[0] for cause in error.causes]
-    return error.name == "ExecutionError" and bool(said) and set(said) == {"ResourceLockedError"}
+    error_names = [cause.partition(":")[0] for cause in error.causes]
+    return (
+        error.name == "ExecutionError" and bool(error_names) and set(error_names) == {"ResourceLockedError"}
+    )
 
 
 class NodeRedisson:
@@ -118,9 +120,9 @@ class NodeRedisson:
 
     def __init__(self, peer: Peer, server: HasAddress, watchdog_ms: int | None = None) -> None:
         self.peer = peer
-        found = peer.call("open", host=server.host, port=server.port, watchdog_ms=watchdog_ms)
-        self.number: int = found["client"]
-        self.uuid: str = found["uuid"]
+        reply = peer.call("open", host=server.host, port=server.port, watchdog_ms=watchdog_ms)
+        self.number: int = reply["client"]
+        self.uuid: str = reply["uuid"]
 
     def lock(self, name: str, client_id: str = "1") -> RedissonLock:
         """The lock of that name for that owner. Equal arguments give the same lock."""
@@ -141,13 +143,13 @@ class RedissonLock:
 
     def __init__(self, redisson: NodeRedisson, name: str, client_id: str) -> None:
         self._peer = redisson.peer
-        self._which: dict[str, Any] = {"client": redisson.number, "name": name, "id": client_id}
+        self._lock_args: dict[str, Any] = {"client": redisson.number, "name": name, "id": client_id}
         self.owner = f"{redisson.uuid}:{client_id}".encode()
         self.channel = f"redisson_lock__channel:{name if name.startswith('{') else '{' + name + '}'}"
 
     def start_lock(self, lease_ms: int | None = None) -> Call:
         """Start to wait for the lock. The call is done when the lock is granted, and records the time."""
-        return self._peer.start("lock", lease_ms=lease_ms, **self._which)
+        return self._peer.start("lock", lease_ms=lease_ms, **self._lock_args)
 
     def lock(self, lease_ms: int | None = None, timeout: float = 5.0) -> None:
         """Wait until the lock is granted, at most ``timeout`` seconds (x SLACK)."""
@@ -155,7 +157,7 @@ class RedissonLock:
 
     def start_try_lock(self, wait_ms: int = 0, lease_ms: int | None = None) -> Call:
         """Start to wait for the lock, at most ``wait_ms``. The result is whether it was granted."""
-        return self._peer.start("try_lock", wait_ms=wait_ms, lease_ms=lease_ms, **self._which)
+        return self._peer.start("try_lock", wait_ms=wait_ms, lease_ms=lease_ms, **self._lock_args)
 
     def try_lock(self, wait_ms: int = 0, lease_ms: int | None = None) -> bool:
         """Wait for the lock, at most ``wait_ms``. Returns whether it was granted."""
@@ -167,19 +169,19 @@ class RedissonLock:
         Raises:
             PeerError: with the name "RedissonLockError" if this owner does not hold it.
         """
-        self._peer.call("unlock", **self._which)
+        self._peer.call("unlock", **self._lock_args)
 
     def force_unlock(self) -> bool:
         """Delete the lock, whoever holds it. Returns whether it was held."""
-        return bool(self._peer.call("force_unlock", **self._which))
+        return bool(self._peer.call("force_unlock", **self._lock_args))
 
     def is_locked(self) -> bool:
         """Whether any client holds the lock."""
-        return bool(self._peer.call("is_locked", **self._which))
+        return bool(self._peer.call("is_locked", **self._lock_args))
 
     def hold_count(self) -> int:
         """The number of holds of this owner."""
-        return int(self._peer.call("hold_count", **self._which))
+        return int(self._peer.call("hold_count", **self._lock_args))
 
     def is_held(self) -> bool:
         """Whether this owner holds the lock."""

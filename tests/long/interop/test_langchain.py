@@ -36,7 +36,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 @pytest.mark.peers
-def test_a_streamed_answer_keeps_its_lock_across_the_tasks_of_astream(forced_engine, valkey):
+def test_generator_keeps_its_lock_across_the_tasks_of_astream(forced_engine, valkey):
     command = [sys.executable, "-c", PROGRAM, valkey.url, environments.site_packages("langchain-core")]
     environment = {**os.environ, "LANGSMITH_TRACING": "false", "LANGCHAIN_TRACING_V2": "false"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)

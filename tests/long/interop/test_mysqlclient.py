@@ -21,7 +21,9 @@ ENGINES = "django.db.backends.mysql", "dj_db_conn_pool.backends.mysql"
 
 @pytest.fixture(scope="module")
 def packages():
-    """Their folder. In the environment itself, they would change the driver of all other tests."""
+    """Install the packages in a separate folder. In the virtual environment, they would change the driver of
+    all other tests.
+    """
     program("mariadb_config", "libmariadb-dev pkg-config")
     folder = ROOT / "build" / f"mysqlclient-{sys.implementation.cache_tag}"
     if not (folder / "MySQLdb").exists():
@@ -32,13 +34,21 @@ def packages():
 
 def lock_timeouts(packages, server, **changes):
     """Take a lock, and return the lock timeouts of the application's connections."""
-    login = {"NAME": "shop", "USER": "shop", "PASSWORD": "secret", "HOST": "127.0.0.1", "PORT": server.port}
-    given = {"ENGINE": ENGINES[0], **login, **changes}
-    command = [sys.executable, Path(__file__).with_name("django_on_mysqlclient.py"), json.dumps(given)]
+    credentials = {
+        "NAME": "shop",
+        "USER": "shop",
+        "PASSWORD": "secret",
+        "HOST": "127.0.0.1",
+        "PORT": server.port,
+    }
+    settings = {"ENGINE": ENGINES[0], **credentials, **changes}
+    command = [sys.executable, Path(__file__).with_name("django_on_mysqlclient.py"), json.dumps(settings)]
     environment = os.environ | {"PYTHONPATH": str(packages), "MYSQL_UNIX_PORT": f"{server.home}/socket"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()
+    result = subprocess.run(
+        command, env=environment, capture_output=True, text=True, timeout=100, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout.split()
 
 
 @pytest.mark.parametrize("engine", ENGINES)
@@ -46,23 +56,23 @@ def test_the_connections_of_the_application_keep_their_settings(packages, mariad
     assert lock_timeouts(packages, mariadb, ENGINE=engine) == ["50"]
 
 
-def test_the_options_of_mysqlclient_work(packages, mariadb):  # noqa: F811
+def test_lock_accepts_mysqlclient_specific_options(packages, mariadb):  # noqa: F811
     options = {"init_command": "SET time_zone = '+00:00'; SET wait_timeout = 600", "compress": True}
     assert lock_timeouts(packages, mariadb, OPTIONS=options) == ["50"]
 
 
-def test_localhost_means_the_socket(packages, mariadb):  # noqa: F811
+def test_localhost_connects_through_the_unix_socket(packages, mariadb):  # noqa: F811
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         assert lock_timeouts(packages, mariadb, HOST="localhost", PORT=closed.getsockname()[1]) == ["50"]
 
 
-def test_an_option_file_names_the_user(packages, mariadb, tmp_path):  # noqa: F811
+def test_credentials_are_read_from_an_option_file(packages, mariadb, tmp_path):  # noqa: F811
     (tmp_path / "my.cnf").write_text("[client]\nuser = shop\npassword = secret\ndatabase = shop\n")
     options = {"read_default_file": str(tmp_path / "my.cnf")}
     assert lock_timeouts(packages, mariadb, NAME="", USER="", PASSWORD="", OPTIONS=options) == ["50"]
 
 
-def test_an_authority_alone_does_not_check_the_host_name(packages, tls_mariadb):  # noqa: F811
+def test_ssl_ca_option_alone_does_not_verify_the_host_name(packages, tls_mariadb):  # noqa: F811
     options = {"ssl": {"ca": str(tls_mariadb.certificate.path)}}
     assert lock_timeouts(packages, tls_mariadb, HOST=UNCERTIFIED, OPTIONS=options) == ["50"]

@@ -1,6 +1,4 @@
-"""The npm peer libraries and the code that drives them: they work as their names say, and errors are
-reported.
-"""
+"""The npm peer libraries behave as the interoperability tests assume, and their driver reports errors."""
 
 from __future__ import annotations
 
@@ -26,7 +24,7 @@ from tests.support.timing_checks import timing_check
 
 pytestmark = pytest.mark.usefixtures("_npm")
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 
 
 def subscribers(node: LocalNode, channel: str) -> int:
@@ -91,19 +89,19 @@ def test_calls_to_a_peer_that_exited_fail_with_its_output(driver: Callable[[str]
         peer.call("hang")
 
 
-def test_a_peer_that_cannot_start_says_why(driver: Callable[[str], Path]) -> None:
+def test_peer_that_cannot_start_raises_with_its_error_output(driver: Callable[[str], Path]) -> None:
     with pytest.raises(PeerDied, match="Cannot find module 'no-such-package'"):
         Peer(driver('load("no-such-package");'))
 
 
-def test_what_is_not_an_answer_is_shown(driver: Callable[[str], Path]) -> None:
+def test_unexpected_peer_output_raises_peer_died(driver: Callable[[str], Path]) -> None:
     with Peer(driver('serve({ babble: () => { process.stdout.write("[]\\n"); } });')) as peer:
         with pytest.raises(PeerDied, match=r"it wrote b'\[\]\\n', which answers nothing"):
             peer.call("babble")
 
 
 @pytest.mark.timing
-def test_a_peer_that_hangs_is_waited_for_within_bounds_and_can_be_ended(
+def test_call_to_a_hung_peer_times_out_and_close_kills_the_peer(
     driver: Callable[[str], Path],
 ) -> None:
     peer = Peer(driver("serve({ hang: () => { for (;;); } });"))
@@ -111,10 +109,10 @@ def test_a_peer_that_hangs_is_waited_for_within_bounds_and_can_be_ended(
         started = time.monotonic()
         with pytest.raises(PeerDied, match="no answer to hang within"):
             peer.call("hang", timeout=0.1)
-        took = time.monotonic() - started
-        assert took >= 0.1 * SLACK
+        elapsed = time.monotonic() - started
+        assert elapsed >= 0.1 * SLACK
         with timing_check():
-            assert took < 0.1 * SLACK + E
+            assert elapsed < 0.1 * SLACK + TOLERANCE
     finally:
         peer.close()
     with pytest.raises(ProcessLookupError):
@@ -143,9 +141,7 @@ def fake_npm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str],
     return write
 
 
-def test_packages_are_installed_once_also_by_two_at_a_time(
-    tmp_path: Path, fake_npm: Callable[[str], Path]
-) -> None:
+def test_concurrent_installs_run_npm_only_once(tmp_path: Path, fake_npm: Callable[[str], Path]) -> None:
     gate = tmp_path / "gate"
     os.mkfifo(gate)
     runs = fake_npm(f'mkdir node_modules; read line <"{gate}"')
@@ -169,7 +165,9 @@ def test_a_failed_npm_install_reports_the_error_and_is_retried(
     assert (installed(tmp_path / "store") / "node_modules").is_dir()
 
 
-def test_a_second_install_does_not_wait_for_ever(tmp_path: Path, fake_npm: Callable[[str], Path]) -> None:
+def test_install_times_out_while_another_process_is_installing(
+    tmp_path: Path, fake_npm: Callable[[str], Path]
+) -> None:
     fake_npm("")
     with file_lock(tmp_path / "lock", time.monotonic() + 1):
         with pytest.raises(TimeoutError, match="another process is still installing"):
@@ -190,9 +188,9 @@ def test_without_node_a_test_is_skipped_and_fails_where_peers_are_required(
         conftest.require_node()
 
 
-def test_an_old_node_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, says in (("node", "v12.22.9"), ("npm", "8.5.1")):
-        (tmp_path / name).write_text(f"#!/bin/sh\necho {says}\n")
+def test_outdated_node_version_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, version in (("node", "v12.22.9"), ("npm", "8.5.1")):
+        (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     assert npm.missing() == "node v12.22.9 is too old: the peers need 16 or newer"
@@ -218,7 +216,7 @@ def test_node_redlock_distinguishes_a_held_lock_from_a_missing_quorum(
         theirs.acquire("name", ttl_ms=10_000)
 
 
-def test_redlocks_waiter_keeps_the_minority_that_it_got_until_it_stands_in_its_own_way(
+def test_npm_redlock_waiter_is_blocked_by_keys_from_its_own_failed_attempts(
     valkeys: LocalNodes, node_redlock: Callable[..., NodeRedlock]
 ) -> None:
     """The reason why no test lets npm redlock wait while other clients use the same servers."""
@@ -229,7 +227,7 @@ def test_redlocks_waiter_keeps_the_minority_that_it_got_until_it_stands_in_its_o
         raw(server, "CONFIG", "RESETSTAT")
 
     def free(server, after) -> None:
-        """Let a slow server first refuse the attempt that the other one has granted."""
+        """Delete the key, but first let a slow server refuse the attempt that ``after`` has granted."""
         attempts = command_calls(after, "EVALSHA")
         eventually(lambda: command_calls(server, "EVALSHA") > attempts + 1)
         raw(server, "DEL", "name")
@@ -299,12 +297,12 @@ def test_a_redisson_unlock_notifies_the_waiters(
         assert not waiting.done
         unlocked_at = time.monotonic()
         mine.unlock()
-        late = waiting.ended_at() - unlocked_at
-        assert late >= 0
+        latency = waiting.ended_at() - unlocked_at
+        assert latency >= 0
         with timing_check():
-            assert late < E  # the lease had 30 s left
-        heard = eventually(lambda: listener.get_message(ignore_subscribe_messages=True))
-    assert heard["data"] == b"0"
+            assert latency < TOLERANCE  # the lease had 30 s left
+        message = eventually(lambda: listener.get_message(ignore_subscribe_messages=True))
+    assert message["data"] == b"0"
     assert theirs.is_held()
 
 
@@ -335,14 +333,14 @@ def test_redissons_watchdog_renews_until_the_unlock(
 ) -> None:
     mine = node_redisson(node, watchdog_ms=600).lock("name")
     mine.lock()
-    seen: list[int] = []
+    ttls: list[int] = []
 
     def renewed_twice() -> bool:
-        seen.append(raw(node, "PTTL", "name"))
-        return sum(later > earlier for earlier, later in itertools.pairwise(seen)) >= 2
+        ttls.append(raw(node, "PTTL", "name"))
+        return sum(later > earlier for earlier, later in itertools.pairwise(ttls)) >= 2
 
     eventually(renewed_twice, 3, "the lease was renewed twice")
-    assert max(seen) <= 600
+    assert max(ttls) <= 600
     with timing_check(PeerError):
         mine.unlock()
     assert raw(node, "EXISTS", "name") == 0

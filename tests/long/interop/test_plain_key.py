@@ -23,19 +23,19 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.long.interop.nodejs import NodeRedlock, RedlockLock
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 
-PAUSE = 0.01  # seconds between two attempts of a waiter
+RETRY_DELAY = 0.01  # seconds between two attempts of a waiter
 NAMES = ["name", "Schlüssel ключ 鍵 🔒", "two words {tag}:\r\n\x00"]
 
 
-class Party(Protocol):
-    """A user of a lock library who holds at most one lock."""
+class LockAdapter(Protocol):
+    """A common interface to a lock library. Holds at most one lock."""
 
-    def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
+    def acquire(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
         """Acquire the lock. Returns its token, or None if it was still held after ``wait`` seconds; 0 tries
         once.
         """
 
-    def give_back(self) -> bool | None:
+    def release(self) -> bool | None:
         """Release the last lock. Returns whether it was still held (None: the library does not report it)."""
 
     def extend(self, ttl_ms: int) -> bool | None:
@@ -45,23 +45,23 @@ class Party(Protocol):
         """Close its connections."""
 
 
-class Ours:
+class RedboltAdapter:
     """redbolt: `Lock` on one server, `RedLock` on several."""
 
     def __init__(self, servers: list[LocalNode], engine_kind: str) -> None:
         self._urls = [server.url for server in servers]
-        self._kind = engine_kind
+        self._engine_kind = engine_kind
 
-    def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
+    def acquire(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
         clients: Any = self._urls if len(self._urls) > 1 else self._urls[0]
         lock = (RedLock if len(self._urls) > 1 else Lock)(
             clients,
             name,
             ttl_ms / 1000,
-            PAUSE,
+            RETRY_DELAY,
             thread_local=False,
             node_timeout=LONG_NODE_TIMEOUT,
-            engine=self._kind,
+            engine=self._engine_kind,
         )
         if not lock.acquire(blocking=wait > 0, blocking_timeout=wait or None):
             return None
@@ -69,7 +69,7 @@ class Ours:
         assert lock.lease is not None
         return lock.lease.token
 
-    def give_back(self) -> bool:
+    def release(self) -> bool:
         try:
             self._lock.release()
         except LockLost:
@@ -86,29 +86,29 @@ class Ours:
         pass
 
 
-class RedisPy:
+class RedisPyAdapter:
     """redis-py's Lock."""
 
     def __init__(self, server: LocalNode) -> None:
         self._client = redis.Redis.from_url(server.url, socket_timeout=5 * SLACK)
 
-    def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
-        lock = self._client.lock(name, ttl_ms / 1000, PAUSE, thread_local=False)
+    def acquire(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
+        lock = self._client.lock(name, ttl_ms / 1000, RETRY_DELAY, thread_local=False)
         if not lock.acquire(blocking=wait > 0, blocking_timeout=wait or None):
             return None
         self._lock = lock
         return lock.local.token
 
-    def give_back(self) -> bool:
-        return self._unless_lost(self._lock.release)
+    def release(self) -> bool:
+        return self._succeeds(self._lock.release)
 
     def extend(self, ttl_ms: int) -> bool:
-        return self._unless_lost(lambda: self._lock.extend(ttl_ms / 1000, replace_ttl=True))
+        return self._succeeds(lambda: self._lock.extend(ttl_ms / 1000, replace_ttl=True))
 
     @staticmethod
-    def _unless_lost(verb: Callable[[], object]) -> bool:
+    def _succeeds(call: Callable[[], object]) -> bool:
         try:
-            verb()
+            call()
         except LockNotOwnedError:
             return False
         return True
@@ -117,22 +117,24 @@ class RedisPy:
         self._client.close()
 
 
-class RedlockPy:
+class RedlockPyAdapter:
     """redlock-py's Redlock."""
 
     def __init__(self, servers: list[LocalNode]) -> None:
-        limit = 5 * SLACK
-        self._clients = [redis.Redis.from_url(server.url, socket_timeout=limit) for server in servers]
+        timeout = 5 * SLACK
+        self._clients = [redis.Redis.from_url(server.url, socket_timeout=timeout) for server in servers]
 
-    def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
-        manager = Redlock(self._clients, retry_count=1 + math.ceil(wait / PAUSE), retry_delay=PAUSE)
-        found = manager.lock(name, ttl_ms)
-        if not found:
+    def acquire(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
+        manager = Redlock(
+            self._clients, retry_count=1 + math.ceil(wait / RETRY_DELAY), retry_delay=RETRY_DELAY
+        )
+        lock = manager.lock(name, ttl_ms)
+        if not lock:
             return None
-        self._manager, self._lock = manager, found
-        return bytes(found.key)
+        self._manager, self._lock = manager, lock
+        return bytes(lock.key)
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self._manager.unlock(self._lock)
 
     def extend(self, ttl_ms: int) -> None:
@@ -143,7 +145,7 @@ class RedlockPy:
             client.close()
 
 
-class NodesRedlock:
+class NodeRedlockAdapter:
     """npm redlock."""
 
     _lock: RedlockLock
@@ -151,17 +153,17 @@ class NodesRedlock:
     def __init__(self, redlock: NodeRedlock) -> None:
         self._redlock = redlock
 
-    def take(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
-        # After a lost vote it keeps the nodes that it won, which can block its next attempts: so it retries
-        # rarely.
+    def acquire(self, name: str, ttl_ms: int, wait: float = 0) -> bytes | None:
+        # After a failed attempt, npm redlock keeps the nodes that it won, which can block its next attempts.
+        # So the retry delay is long.
         settings = {"retryCount": math.ceil(wait / 0.1), "retryDelay": 100, "retryJitter": 20}
-        found = self._redlock.acquire(name, ttl_ms=ttl_ms, timeout=5 + wait, **settings)
-        if found is None:
+        lock = self._redlock.acquire(name, ttl_ms=ttl_ms, timeout=5 + wait, **settings)
+        if lock is None:
             return None
-        self._lock = found
-        return found.token
+        self._lock = lock
+        return lock.token
 
-    def give_back(self) -> bool:
+    def release(self) -> bool:
         return self._lock.release()
 
     def extend(self, ttl_ms: int) -> bool:
@@ -172,52 +174,54 @@ class NodesRedlock:
 
 
 @dataclass(frozen=True)
-class Key:
+class KeyState:
     """A key on one server: its value and expiry time (ms since 1970; negative: none)."""
 
     value: bytes | None
-    ends_at: int
+    expires_at: int
 
 
-class Field:
-    """Some servers, and two parties that use them."""
+class LibraryPair:
+    """Two lock libraries, and the servers that they share."""
 
-    def __init__(self, servers: list[LocalNode], first: Party, second: Party) -> None:
+    def __init__(self, servers: list[LocalNode], first: LockAdapter, second: LockAdapter) -> None:
         self.servers, self.first, self.second = servers, first, second
 
-    def keys(self, name: str) -> list[Key]:
+    def keys(self, name: str) -> list[KeyState]:
         """Read the key on each server without changing it."""
-        return [Key(raw(one, "GET", name), raw(one, "PEXPIRETIME", name)) for one in self.servers]
+        return [
+            KeyState(raw(server, "GET", name), raw(server, "PEXPIRETIME", name)) for server in self.servers
+        ]
 
-    def keys_with(self, name: str, token: bytes | None) -> list[Key]:
+    def wait_for_token(self, name: str, token: bytes | None) -> list[KeyState]:
         """Wait until every server has that token, then return the keys. A call returns after a quorum has
         replied, so other servers may be late.
         """
 
-        def found() -> list[Key]:
+        def check_keys() -> list[KeyState]:
             keys = self.keys(name)
             assert [key.value for key in keys] == [token] * len(keys)
             return keys
 
-        return eventually(found, what="all servers have the token")
+        return eventually(check_keys, what="all servers have the token")
 
-    def agreed(self, name: str, token: bytes) -> bool:
+    def has_quorum(self, name: str, token: bytes) -> bool:
         """Whether a quorum has that token. The other servers may still have the previous one."""
         return sum(key.value == token for key in self.keys(name)) > len(self.servers) // 2
 
     def is_gone(self, name: str) -> bool:
         """Wait until the key is on no server."""
-        self.keys_with(name, None)
+        self.wait_for_token(name, None)
         return True
 
-    def cut_short(self, name: str) -> None:
+    def expire_soon(self, name: str) -> None:
         """Make the lease expire in a moment, on all servers at once and earlier than the holder expects."""
-        ends_at = int(time.time() * 1000 + 30 * SLACK)
-        for one in self.servers:
-            assert raw(one, "PEXPIREAT", name, ends_at) == 1
+        expires_at = int(time.time() * 1000 + 30 * SLACK)
+        for server in self.servers:
+            assert raw(server, "PEXPIREAT", name, expires_at) == 1
 
 
-def tries(server: LocalNode) -> int:
+def attempt_count(server: LocalNode) -> int:
     """The number of commands that may acquire a lock and that the server has run since CONFIG RESETSTAT."""
     stats = raw(server, "INFO", "commandstats")
     return sum(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"] for name in ("set", "eval", "evalsha"))
@@ -231,107 +235,112 @@ class Scenarios:
         raise NotImplementedError
 
     @pytest.fixture
-    def other(self) -> Iterator[Party]:
+    def other(self) -> Iterator[LockAdapter]:
         raise NotImplementedError
 
     @pytest.fixture(params=["ours first", "theirs first"])
-    def field(
-        self, request: pytest.FixtureRequest, engine_kind: str, servers: list[LocalNode], other: Party
-    ) -> Iterator[Field]:
-        ours = Ours(servers, engine_kind)
-        parties: tuple[Party, Party] = (ours, other) if request.param == "ours first" else (other, ours)
-        yield Field(servers, *parties)
+    def pair(
+        self, request: pytest.FixtureRequest, engine_kind: str, servers: list[LocalNode], other: LockAdapter
+    ) -> Iterator[LibraryPair]:
+        ours = RedboltAdapter(servers, engine_kind)
+        adapters: tuple[LockAdapter, LockAdapter] = (
+            (ours, other) if request.param == "ours first" else (other, ours)
+        )
+        yield LibraryPair(servers, *adapters)
         other.close()
 
-    def test_the_holder_excludes_the_other(self, field: Field) -> None:
-        token = field.first.take("name", 10_000)
+    def test_holder_excludes_the_other_library(self, pair: LibraryPair) -> None:
+        token = pair.first.acquire("name", 10_000)
         assert token
-        before = field.keys_with("name", token)
-        for _ in range(3):  # a later attempt sees what an earlier refused one deletes late
-            assert field.second.take("name", 60_000) is None
-            assert field.keys("name") == before
-        assert field.first.give_back() is not False
-        token = field.second.take("name", 10_000)
+        before = pair.wait_for_token("name", token)
+        for _ in range(3):  # later attempts would reveal a delayed delete by an earlier refused one
+            assert pair.second.acquire("name", 60_000) is None
+            assert pair.keys("name") == before
+        assert pair.first.release() is not False
+        token = pair.second.acquire("name", 10_000)
         assert token
-        assert field.agreed("name", token)
-        assert field.first.take("name", 10_000) is None
-        assert field.agreed("name", token)
-        assert field.second.give_back() is not False
-        assert field.is_gone("name")
+        assert pair.has_quorum("name", token)
+        assert pair.first.acquire("name", 10_000) is None
+        assert pair.has_quorum("name", token)
+        assert pair.second.release() is not False
+        assert pair.is_gone("name")
 
-    def test_a_late_release_or_extension_leaves_the_next_holder_alone(self, field: Field) -> None:
-        late = field.first.take("name", 60_000)
-        assert late
-        field.keys_with("name", late)
-        field.cut_short("name")
-        assert field.is_gone("name")
-        token = field.second.take("name", 10_000)
+    def test_a_late_release_or_extension_leaves_the_next_holder_alone(self, pair: LibraryPair) -> None:
+        stale_token = pair.first.acquire("name", 60_000)
+        assert stale_token
+        pair.wait_for_token("name", stale_token)
+        pair.expire_soon("name")
+        assert pair.is_gone("name")
+        token = pair.second.acquire("name", 10_000)
         assert token
-        assert token != late
-        before = field.keys_with("name", token)
-        assert not field.first.extend(60_000)
-        assert field.keys("name") == before
-        assert not field.first.give_back()
-        assert field.keys("name") == before
-        assert field.first.take("name", 60_000) is None  # its connections have executed all earlier commands
-        assert field.keys("name") == before
-        assert field.second.give_back() is not False
-        assert field.is_gone("name")
+        assert token != stale_token
+        before = pair.wait_for_token("name", token)
+        assert not pair.first.extend(60_000)
+        assert pair.keys("name") == before
+        assert not pair.first.release()
+        assert pair.keys("name") == before
+        # Its connections have executed all earlier commands.
+        assert pair.first.acquire("name", 60_000) is None
+        assert pair.keys("name") == before
+        assert pair.second.release() is not False
+        assert pair.is_gone("name")
 
     @pytest.mark.parametrize("how", ["released", "extended and released", "ran out"])
-    def test_the_other_waits_until_it_is_free(self, field: Field, how: str) -> None:
-        token = field.first.take("name", 60_000)
+    def test_waiter_acquires_after_the_other_library_releases_or_expires(
+        self, pair: LibraryPair, how: str
+    ) -> None:
+        token = pair.first.acquire("name", 60_000)
         assert token
-        field.keys_with("name", token)
-        last = field.servers[-1]
+        pair.wait_for_token("name", token)
+        last = pair.servers[-1]
         raw(last, "CONFIG", "RESETSTAT")
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(field.second.take, "name", 10_000, 5 * SLACK)
-            polls = not isinstance(field.second, Ours)  # redbolt waits for notifications instead
-            eventually(lambda: tries(last) >= 1 + polls, what="it was refused")
+            waiting = pool.submit(pair.second.acquire, "name", 10_000, 5 * SLACK)
+            polls = not isinstance(pair.second, RedboltAdapter)  # redbolt waits for notifications instead
+            eventually(lambda: attempt_count(last) >= 1 + polls, what="it was refused")
             if how == "ran out":
-                field.cut_short("name")
-            if how == "extended and released" and field.first.extend(20_000) is not None:
+                pair.expire_soon("name")
+            if how == "extended and released" and pair.first.extend(20_000) is not None:
                 soon = time.time() * 1000 + 20_000
-                keys = field.keys_with("name", token)
-                assert sum(key.ends_at <= soon for key in keys) > len(keys) // 2
+                keys = pair.wait_for_token("name", token)
+                assert sum(key.expires_at <= soon for key in keys) > len(keys) // 2
             if how != "ran out":
                 assert not waiting.done()
-                assert field.first.give_back() is not False
+                assert pair.first.release() is not False
             theirs = waiting.result(10 * SLACK)
         assert theirs
         assert theirs != token
         if how == "ran out":
-            field.first.give_back()
-        assert field.agreed("name", theirs)
-        assert field.second.give_back() is not False
-        assert field.is_gone("name")
+            pair.first.release()
+        assert pair.has_quorum("name", theirs)
+        assert pair.second.release() is not False
+        assert pair.is_gone("name")
 
     @pytest.mark.parametrize("name", NAMES)
-    def test_the_key_is_the_name_and_the_value_the_token(self, field: Field, name: str) -> None:
-        for holder, other in ((field.first, field.second), (field.second, field.first)):
-            token = holder.take(name, 10_000)
+    def test_lock_is_stored_as_a_string_key_that_holds_the_token(self, pair: LibraryPair, name: str) -> None:
+        for holder, other in ((pair.first, pair.second), (pair.second, pair.first)):
+            token = holder.acquire(name, 10_000)
             assert token
-            field.keys_with(name, token)
-            for server in field.servers:
+            pair.wait_for_token(name, token)
+            for server in pair.servers:
                 assert raw(server, "KEYS", "*") == [name.encode()]
                 assert raw(server, "TYPE", name) == b"string"
-            assert other.take(name, 10_000) is None
-            assert holder.give_back() is not False
-            assert field.is_gone(name)
+            assert other.acquire(name, 10_000) is None
+            assert holder.release() is not False
+            assert pair.is_gone(name)
 
-    def test_the_lease_is_exact(self, field: Field) -> None:
+    def test_key_expires_after_exactly_the_requested_ttl(self, pair: LibraryPair) -> None:
         for ttl_ms in (12_345, 2_999, 1_000_001):
             earliest = int(time.time() * 1000) + ttl_ms
-            token = field.first.take("name", ttl_ms)
+            token = pair.first.acquire("name", ttl_ms)
             assert token
-            keys = field.keys_with("name", token)
+            keys = pair.wait_for_token("name", token)
             latest = math.ceil(time.time() * 1000) + ttl_ms
             for key in keys:
-                assert earliest <= key.ends_at <= latest
+                assert earliest <= key.expires_at <= latest
             assert latest - earliest < 1000 * SLACK
-            assert field.first.give_back() is not False
-            assert field.is_gone("name")
+            assert pair.first.release() is not False
+            assert pair.is_gone("name")
 
 
 class TestRedisPy(Scenarios):
@@ -342,8 +351,8 @@ class TestRedisPy(Scenarios):
         return [nodes[0]]
 
     @pytest.fixture
-    def other(self, servers: list[LocalNode]) -> Party:
-        return RedisPy(servers[0])
+    def other(self, servers: list[LocalNode]) -> LockAdapter:
+        return RedisPyAdapter(servers[0])
 
 
 class TestRedlockPy(Scenarios):
@@ -354,8 +363,8 @@ class TestRedlockPy(Scenarios):
         return list(nodes)[: request.param]
 
     @pytest.fixture
-    def other(self, servers: list[LocalNode]) -> Party:
-        return RedlockPy(servers)
+    def other(self, servers: list[LocalNode]) -> LockAdapter:
+        return RedlockPyAdapter(servers)
 
 
 class TestNodeRedlock(Scenarios):
@@ -366,37 +375,41 @@ class TestNodeRedlock(Scenarios):
         return list(nodes)[: request.param]
 
     @pytest.fixture
-    def other(self, servers: list[LocalNode], node_redlock: Callable[..., NodeRedlock]) -> Party:
-        return NodesRedlock(node_redlock(*servers))
+    def other(self, servers: list[LocalNode], node_redlock: Callable[..., NodeRedlock]) -> LockAdapter:
+        return NodeRedlockAdapter(node_redlock(*servers))
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_of_many_libraries_one_is_inside(
+def test_concurrent_libraries_never_hold_the_lock_together(
     nodes: LocalNodes, node_redlock: Callable[..., NodeRedlock], count: int
 ) -> None:
     servers = list(nodes)[:count]
-    parties: list[Party] = [Ours(servers, "native"), Ours(servers, "pure"), RedlockPy(servers)]
-    parties += [NodesRedlock(node_redlock(*servers)), NodesRedlock(node_redlock(*servers))]
-    parties += [RedisPy(servers[0])] if count == 1 else []
-    inside: list[Party] = []  # changed only by the holder
-    crowds: list[list[Party]] = []
+    adapters: list[LockAdapter] = [
+        RedboltAdapter(servers, "native"),
+        RedboltAdapter(servers, "pure"),
+        RedlockPyAdapter(servers),
+    ]
+    adapters += [NodeRedlockAdapter(node_redlock(*servers)), NodeRedlockAdapter(node_redlock(*servers))]
+    adapters += [RedisPyAdapter(servers[0])] if count == 1 else []
+    holders: list[LockAdapter] = []  # changed only by the holder
+    snapshots: list[list[LockAdapter]] = []
 
-    def come_and_go(party: Party) -> None:
+    def acquire_repeatedly(adapter: LockAdapter) -> None:
         for _ in range(10):
             # One attempt at a time: an npm redlock that waits keeps the minority of nodes that it won.
-            eventually(lambda: party.take("name", 30_000), 20, f"{party} gets it")
-            inside.append(party)
+            eventually(lambda: adapter.acquire("name", 30_000), 20, f"{adapter} gets it")
+            holders.append(adapter)
             raw(nodes[4], "PING")  # other threads may run during the request
-            crowds.append(list(inside))
-            inside.remove(party)
-            assert party.give_back() is not False
+            snapshots.append(list(holders))
+            holders.remove(adapter)
+            assert adapter.release() is not False
 
     try:
-        with ThreadPoolExecutor(len(parties)) as pool:
-            for ended in [pool.submit(come_and_go, party) for party in parties]:
-                ended.result()
+        with ThreadPoolExecutor(len(adapters)) as pool:
+            for future in [pool.submit(acquire_repeatedly, adapter) for adapter in adapters]:
+                future.result()
     finally:
-        for party in parties:
-            party.close()
-    assert len(crowds) == 10 * len(parties)
-    assert [crowd for crowd in crowds if len(crowd) > 1] == []
+        for adapter in adapters:
+            adapter.close()
+    assert len(snapshots) == 10 * len(adapters)
+    assert [snapshot for snapshot in snapshots if len(snapshot) > 1] == []

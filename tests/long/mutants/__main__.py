@@ -11,31 +11,31 @@ from pathlib import Path
 
 from tests.long.mutants.catalogue import MUTANTS, Mutant
 from tests.long.mutants.outcome import Outcome, run_pytest
-from tests.long.mutants.workspace import SWITCH, build, copy_repository, mutated
+from tests.long.mutants.workspace import SWITCH_VARIABLE, build, copy_repository, mutated
 
-AT_ONCE = 4  # failing tests mostly wait
+CONCURRENCY = 4  # failing tests mostly wait
 
 
-def run_mutant(built: Path, mutant: Mutant) -> Outcome:
-    """Run the mutant's tests. The failed cases must fail again in reverse order, so that neither chance nor
-    the remains of an earlier failure count as a kill.
+def run_mutant(built_copy: Path, mutant: Mutant) -> Outcome:
+    """Run the mutant's tests. The failed cases must fail again in reverse order, so that neither a flaky test
+    nor state left by an earlier failure counts as a kill.
     """
-    switch = {SWITCH: str(MUTANTS.index(mutant))}
-    with mutated(built, mutant) as copy:
+    switch = {SWITCH_VARIABLE: str(MUTANTS.index(mutant))}
+    with mutated(built_copy, mutant) as copy:
         first = run_pytest(copy, "--quick", *mutant.tests, **switch)
-        return first if first.objection() else run_pytest(copy, *reversed(first.failures), **switch)
+        return first if first.why_not_killed() else run_pytest(copy, *reversed(first.failures), **switch)
 
 
-def check(built: Path, mutant: Mutant, verbose: bool) -> bool:
+def check(built_copy: Path, mutant: Mutant, verbose: bool) -> bool:
     """Run one mutant and print the result. Returns whether it was killed."""
     started = time.monotonic()
-    outcome = run_mutant(built, mutant)
-    objection = outcome.objection()
-    verdict = f"FAILED, {objection}" if objection else "killed"
+    outcome = run_mutant(built_copy, mutant)
+    why_not_killed = outcome.why_not_killed()
+    verdict = f"FAILED, {why_not_killed}" if why_not_killed else "killed"
     heading = f"{mutant.name}: {verdict} ({time.monotonic() - started:.0f} s)\n"
     details = "".join(f"    {case}: {message}\n" for case, message in outcome.failures.items())
     print(heading + (outcome.output if verbose else details), end="", flush=True)
-    return objection is None
+    return why_not_killed is None
 
 
 def main() -> int:
@@ -54,7 +54,7 @@ def main() -> int:
         if unchanged.status:
             raise SystemExit(f"the tests do not pass without a mutant:\n{unchanged.output}")
         print(f"without a mutant: {unchanged.output.splitlines()[-1]}", flush=True)
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(CONCURRENCY) as pool:
             killed = sum(pool.map(lambda mutant: check(copy, mutant, args.verbose), chosen))
     print(f"{killed} of {len(chosen)} mutants were killed on both engines")
     return 0 if killed == len(chosen) else 1

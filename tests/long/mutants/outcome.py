@@ -12,7 +12,7 @@ from typing import NamedTuple
 ENGINES = ("native", "pure")
 # Signs that a mutant no longer fits the code around it. They are searched in the whole output, since such an
 # error in a background thread or a child process makes a test fail with an ordinary assertion.
-ACCIDENT = re.compile(
+UNRELATED_ERROR = re.compile(
     r"\b(?:Attribute|Name|UnboundLocal|Type|Import|ModuleNotFound|Syntax|Indentation)Error[:(].*"
     r"|Failed: Timeout.*"
 )
@@ -29,10 +29,10 @@ class Outcome(NamedTuple):
         """The message of each failed case. Errors in fixtures are not included."""
         return dict(re.findall(r"^FAILED (.+?)(?: - (.*))?$", self.output, re.MULTILINE))
 
-    def objection(self) -> str | None:
+    def why_not_killed(self) -> str | None:
         """Why the mutant does not count as killed on both engines, or None if it does."""
-        if accident := ACCIDENT.search(self.output):
-            return f"died by accident: {accident[0]}"
+        if error := UNRELATED_ERROR.search(self.output):
+            return f"died by accident: {error[0]}"
         if self.status == 5:
             return "none of its tests has run"
         if self.status not in (0, 1):
@@ -55,7 +55,7 @@ def run_pytest(folder: Path, *arguments: str, **variables: str) -> Outcome:
     env.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling takes longer than most tests
     options = ["-q", "-rfE", "--tb=short", "--color=no", "-p", "timeout", "--timeout=60"]
     command = [sys.executable, "-m", "pytest", *options, *arguments]
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=folder, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True
     )
-    return Outcome(done.returncode, done.stdout + done.stderr)
+    return Outcome(result.returncode, result.stdout + result.stderr)

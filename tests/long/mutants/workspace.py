@@ -14,9 +14,9 @@ from pathlib import Path
 from tests.long.mutants.catalogue import MUTANTS, Change, Mutant
 
 ROOT = Path(__file__).parents[3]
-NEEDED = ("src", "_core", "tests", "setup.py", "pyproject.toml", "README.md", "LICENSE")
-SWITCH = "MUTANT_INDEX"  # environment variable: which of the compiled mutants is on
-READ_SWITCH = f'import os\ncdef int mutant_index = int(os.environ.get("{SWITCH}", -1))\n'
+COPIED_PATHS = ("src", "_core", "tests", "setup.py", "pyproject.toml", "README.md", "LICENSE")
+SWITCH_VARIABLE = "MUTANT_INDEX"  # environment variable: which of the compiled mutants is on
+READ_SWITCH = f'import os\ncdef int mutant_index = int(os.environ.get("{SWITCH_VARIABLE}", -1))\n'
 FIRST_INCLUDE = 'include "quorum.pxi"\n'
 BUILD_CHANGES = (
     Change("_core/core.pyx", FIRST_INCLUDE, READ_SWITCH + FIRST_INCLUDE),
@@ -27,7 +27,7 @@ BUILD_CHANGES = (
 def copy_repository(to: Path) -> None:
     """Copy everything that building and testing needs, without build results."""
     ignore = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-    for name in NEEDED:
+    for name in COPIED_PATHS:
         source = ROOT / name
         if source.is_dir():
             shutil.copytree(source, to / name, ignore=ignore)
@@ -46,17 +46,17 @@ def build(copy: Path) -> None:
     env = {**os.environ, "REDBOLT_REQUIRE_CORE": "1"}
     command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
     _apply(copy, [*BUILD_CHANGES, *switched])
-    done = subprocess.run(command, cwd=copy, env=env, capture_output=True, text=True)
-    if done.returncode:
-        raise SystemExit(f"the copy does not compile:\n{done.stdout}{done.stderr}")
+    result = subprocess.run(command, cwd=copy, env=env, capture_output=True, text=True)
+    if result.returncode:
+        raise SystemExit(f"the copy does not compile:\n{result.stdout}{result.stderr}")
 
 
 @contextmanager
-def mutated(built: Path, mutant: Mutant) -> Iterator[Path]:
+def mutated(built_copy: Path, mutant: Mutant) -> Iterator[Path]:
     """A temporary duplicate of the built copy, with the mutant's changes to Python files."""
     with tempfile.TemporaryDirectory(prefix="redbolt-mutant-") as folder:
         copy = Path(folder)
-        shutil.copytree(built, copy, dirs_exist_ok=True, ignore=shutil.ignore_patterns("build", "_core"))
+        shutil.copytree(built_copy, copy, dirs_exist_ok=True, ignore=shutil.ignore_patterns("build", "_core"))
         _apply(copy, [change for change in dict.fromkeys(mutant.native + mutant.pure) if not change.compiled])
         yield copy
 

@@ -28,9 +28,9 @@ from tests.long.peer_suites.fetch import BUILD, HERE, fetch, interpreter
 from tests.long.peer_suites.suites import DROP_IN, INSTALL, STRICT, SUITES, Suite
 
 ENGINES = ("native", "pure")
-AT_ONCE = 3
+CONCURRENCY = 3
 """Suites that run at the same time. They wait most of the time."""
-LIMIT = 150
+RUN_TIMEOUT = 150
 """Seconds that one run may take."""
 
 
@@ -41,7 +41,7 @@ def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequenc
         counts_file.touch()
         environment = {
             **os.environ,
-            **{name: _filled(value, node) for name, value in suite.environment.items()},
+            **{name: _fill_placeholders(value, node) for name, value in suite.environment.items()},
             "PYTHONPATH": os.pathsep.join(
                 [
                     *([str(suite.sdist.folder)] if suite.sdist else []),
@@ -57,33 +57,33 @@ def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequenc
             "REDBOLT_PEER_URL": node.url,
             "REDBOLT_PEER_UNIX_URL": node.unix_url,
         }
-        where = suite.sdist.folder if suite.sdist else Path(folder)
+        root = suite.sdist.folder if suite.sdist else Path(folder)
         command = [
-            *(str(python), "-m", "pytest", "--rootdir", str(where), "-c", str(HERE / "pytest.ini")),
+            *(str(python), "-m", "pytest", "--rootdir", str(root), "-c", str(HERE / "pytest.ini")),
             *("-p", "redbolt_peers", "-p", "no:cacheprovider", "-q", "--tb=short", "-k", suite.select),
-            *(_filled(option, node) for option in suite.options),
+            *(_fill_placeholders(option, node) for option in suite.options),
             *arguments,
             suite.tests,
         ]
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 command,
-                cwd=where,
+                cwd=root,
                 env=environment,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
-                timeout=LIMIT,
+                timeout=RUN_TIMEOUT,
                 check=False,
             )
-            code, said = done.returncode, done.stdout
-        except subprocess.TimeoutExpired as late:
-            code, said = None, late.stdout or b""
+            code, output = result.returncode, result.stdout
+        except subprocess.TimeoutExpired as timeout:
+            code, output = None, timeout.stdout or b""
         counts = Counter(counts_file.read_text().split())
         report = json.loads(report_file.read_text()) if report_file.exists() else None
-    wrong = _judge(suite, class_, engine, code, report, counts)
-    if wrong:
-        print(said.decode(errors="replace"), flush=True)
-    return wrong
+    problems = _check_run(suite, class_, engine, code, report, counts)
+    if problems:
+        print(output.decode(errors="replace"), flush=True)
+    return problems
 
 
 def _name_of(suite: Suite) -> str:
@@ -92,48 +92,48 @@ def _name_of(suite: Suite) -> str:
     return f"{suite.library} {suite.sdist.version}, {suite.tests}"
 
 
-def _filled(text: str, node: LocalNode) -> str:
+def _fill_placeholders(text: str, node: LocalNode) -> str:
     return text.replace("{url}", node.url).replace("{port}", str(node.port))
 
 
-def _judge(
+def _check_run(
     suite: Suite, class_: str, engine: str, code: int | None, report: dict | None, counts: Counter[str]
 ) -> list[str]:
     """Print the result of a run. Returns the problems."""
-    ended = f"pytest ended with {code}" if code is not None else f"it did not end in {LIMIT} s"
+    exit_message = f"pytest ended with {code}" if code is not None else f"it did not end in {RUN_TIMEOUT} s"
     if report is None:
-        return [f"{ended} before any test"]
-    differs = suite.differs if class_ == STRICT else {}
-    expected = Counter(passed=suite.cases - len(differs), failed=len(differs))
+        return [f"{exit_message} before any test"]
+    expected_failures = suite.expected_failures if class_ == STRICT else {}
+    expected = Counter(passed=suite.cases - len(expected_failures), failed=len(expected_failures))
     outcomes: Counter[str] = Counter(report["outcomes"])
-    known = ", as docs/compat.md says" if differs and outcomes == expected else ""
-    told = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())) or "nothing"
+    known = ", as docs/compat.md says" if expected_failures and outcomes == expected else ""
+    summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())) or "nothing"
     print(
-        f"{_name_of(suite)}, {class_}, {report['engine']} engine: {told} of"
+        f"{_name_of(suite)}, {class_}, {report['engine']} engine: {summary} of"
         f" {suite.cases}{known}; {counts['ours']} locks of ours, {counts['theirs']} of theirs",
         flush=True,
     )
-    wrong = []
-    if code != (1 if differs else 0):
-        wrong.append(ended)
+    problems = []
+    if code != (1 if expected_failures else 0):
+        problems.append(exit_message)
     if outcomes != expected:
-        wrong.append(f"{told}, where {expected['passed']} of {suite.cases} cases have to pass")
+        problems.append(f"{summary}, where {expected['passed']} of {suite.cases} cases have to pass")
     for test, error in report["errors"].items():
-        if test not in differs or differs[test] not in error:
-            wrong.append(f"{test}: {error}")
+        if test not in expected_failures or expected_failures[test] not in error:
+            problems.append(f"{test}: {error}")
     if suite.sdist and not Path(report["path"]).is_relative_to(suite.sdist.folder):
-        wrong.append(f"the library was {report['path']}")
+        problems.append(f"the library was {report['path']}")
     if report["engine"] != engine:
-        wrong.append(f"the engine was {report['engine']}")
-    if class_ == INSTALL:  # the client itself sends for a pipeline, a single connection or a mock
-        is_right = bool(counts["ours"]) == (suite.is_pooled and not suite.pipelined)
+        problems.append(f"the engine was {report['engine']}")
+    if class_ == INSTALL:  # redis-py itself sends the commands of a pipeline, a single connection or a mock
+        has_expected_counts = bool(counts["ours"]) == (suite.is_pooled and not suite.pipelined)
     else:
-        is_right = counts["ours"] and counts["theirs"] == (
+        has_expected_counts = counts["ours"] and counts["theirs"] == (
             counts["ours"] if suite.pipelined and class_ == DROP_IN else 0
         )
-    if not is_right:
-        wrong.append(f"{counts['ours']} locks were ours, {counts['theirs']} theirs")
-    return wrong
+    if not has_expected_counts:
+        problems.append(f"{counts['ours']} locks were ours, {counts['theirs']} theirs")
+    return problems
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -149,14 +149,14 @@ def main(arguments: Sequence[str]) -> int:
     fetch({suite.sdist for suite in suites if suite.sdist}, python)
     runs = [(suite, class_, engine) for suite in suites for class_, engine in product(suite.classes, ENGINES)]
     runs = [each for each in runs if options.way in (None, each[1])]
-    with ThreadPoolExecutor(AT_ONCE) as threads:
+    with ThreadPoolExecutor(CONCURRENCY) as threads:
         results = list(threads.map(lambda one: run(python, one[0], one[1], one[2], rest), runs))
     failed = False
-    for (suite, class_, engine), wrong in zip(runs, results, strict=True):
-        for what in wrong:
+    for (suite, class_, engine), problems in zip(runs, results, strict=True):
+        for problem in problems:
             failed = True
             print(
-                f"FAILED {_name_of(suite)}, {class_}, {engine}: {what}",
+                f"FAILED {_name_of(suite)}, {class_}, {engine}: {problem}",
                 file=sys.stderr,
             )
     return 1 if failed else 0

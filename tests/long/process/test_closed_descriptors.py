@@ -21,10 +21,10 @@ def test_a_lock_stays_held_after_the_program_closes_all_descriptors(
     with program(
         "daemons", "closed_descriptors", url=valkey.url, engine_kind=engine_kind, at_once=at_once
     ) as process:
-        found = json.loads(finish(process))
-    assert found["intact"]
-    assert found["read"] == ["mine"]
+        result = json.loads(finish(process))
+    assert result["intact"]
+    assert result["read"] == ["mine"]
     with timing_check():
-        assert found["held"]
-        assert found["used"] < 0.5 * SLACK, "the watchdog keeps a core busy"
+        assert result["held"]
+        assert result["used"] < 0.5 * SLACK, "the watchdog keeps a core busy"
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

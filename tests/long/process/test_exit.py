@@ -1,4 +1,4 @@
-"""The end of a process: it is not delayed, nothing is printed, and its locks expire or are released."""
+"""Process exit is not delayed and prints nothing, and the process's locks expire or are released."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.support.proxy import FaultProxy
 from tests.support.timing_checks import timing_check
 
 
-def end(
-    urls: list[str], engine_kind: str, how: str, meanwhile: Callable[[], None] = lambda: None
+def run_until_exit(
+    urls: list[str], engine_kind: str, how: str, before_exit: Callable[[], None] = lambda: None
 ) -> tuple[int, str]:
     """Run a program that acquires a lock and ends. Returns its exit code and its standard error."""
     with program("exit_while_holding", "end", urls=urls, engine_kind=engine_kind, how=how) as process:
         expect(process, "held")
-        meanwhile()
+        before_exit()
         started = time.monotonic()
         send_line(process)
         output, errors = process.communicate(timeout=10 * SLACK)
@@ -48,7 +48,7 @@ def end(
 )
 def test_a_program_can_exit_while_it_holds_a_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
-    code, errors = end(urls, engine_kind, how)
+    code, errors = run_until_exit(urls, engine_kind, how)
     if how == "by an exception":
         assert code == 1
         assert errors.endswith("KeyError: 'the program itself'\n")
@@ -67,7 +67,7 @@ def test_a_program_can_exit_while_nodes_are_unresponsive(
         for node in valkeys:
             node.pause()
 
-    assert end([node.url for node in valkeys], engine_kind, how, pause) == (0, "")
+    assert run_until_exit([node.url for node in valkeys], engine_kind, how, pause) == (0, "")
     for node in valkeys:
         node.resume()
 
@@ -75,7 +75,7 @@ def test_a_program_can_exit_while_nodes_are_unresponsive(
 @pytest.mark.parametrize("how", ["by an atexit handler", "by an atexit handler older than the library"])
 def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: LocalNodes, how: str) -> None:
     urls = [node.url for node in valkeys]
-    assert end(urls, engine_kind, how) == (0, "")
+    assert run_until_exit(urls, engine_kind, how) == (0, "")
     assert_servers_empty(urls)
 
 
@@ -86,14 +86,14 @@ def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
 ) -> None:
     """The library sends such a delete to undo an interrupted or cancelled call."""
     urls = [node.url for node in valkeys]
-    assert end(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
+    assert run_until_exit(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
     assert_servers_empty(urls)
 
 
 # ---- with renewed locks ----
 
 
-HOLDINGS = [
+HOLDING_STYLES = [
     "in a global",
     "by a thread",
     "in a cycle",
@@ -101,7 +101,7 @@ HOLDINGS = [
     "while a thread waits for it",
     "while a thread waits for its loss",
 ]
-CODES = {
+EXIT_CODES = {
     "normally": 0,
     "by sys.exit": 3,
     "by an exception": 1,
@@ -116,14 +116,14 @@ FAULTS = ["killed", "paused", "half-open"]
 @pytest.mark.parametrize(
     ("fault", "how"),
     [
-        *[("none", how) for how in CODES],
+        *[("none", how) for how in EXIT_CODES],
         *[(fault, how) for fault in FAULTS for how in ("normally", "by an exception")],
     ],
 )
 def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
     engine_kind: str, valkeys: LocalNodes, fault: str, how: str
 ) -> None:
-    """The program holds one lock in each of the ways in `HOLDINGS`."""
+    """The program holds one lock in each of the ways in `HOLDING_STYLES`."""
     with contextlib.ExitStack() as stack:
         urls = [node.url for node in valkeys]
         proxies: list[FaultProxy] = []
@@ -136,7 +136,7 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
                 "end",
                 urls=urls,
                 engine_kind=engine_kind,
-                holdings=HOLDINGS,
+                holdings=HOLDING_STYLES,
                 how=how,
                 busy=fault != "none",
             )
@@ -151,11 +151,11 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
         expect(process, "ending")
         started = time.monotonic()
         output, errors = process.communicate(timeout=10 * SLACK)
-        took = time.monotonic() - started
+        elapsed = time.monotonic() - started
         assert output == ""
         with timing_check():
             assert "on_lost was called" not in errors  # a stall can outlast the rest of a lease
-        assert process.returncode == CODES[how]
+        assert process.returncode == EXIT_CODES[how]
         errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)  # after two seconds of the outage
         if how == "by an exception":
             assert errors.endswith("KeyError: 'the program itself'\n")
@@ -164,19 +164,19 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
         else:
             assert errors == ""
         with timing_check():
-            assert took < (0.2 + 0.5) * SLACK
+            assert elapsed < (0.2 + 0.5) * SLACK
         if fault in ("none", "half-open"):
-            left = [raw(node, "PTTL", name.replace(" ", "-")) for node in valkeys for name in HOLDINGS]
-            assert all(life != -1 and life <= 1500 * SLACK for life in left), left  # no longer renewed
+            ttls = [raw(node, "PTTL", name.replace(" ", "-")) for node in valkeys for name in HOLDING_STYLES]
+            assert all(ttl != -1 and ttl <= 1500 * SLACK for ttl in ttls), ttls  # no longer renewed
             with timing_check():
-                assert min(left) > 0, left
+                assert min(ttls) > 0, ttls
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@pytest.mark.parametrize("all_ways", [False, True], ids=["one lock", "in all ways"])
+@pytest.mark.parametrize("all_styles", [False, True], ids=["one lock", "in all ways"])
 def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
-    engine_kind: str, valkeys: LocalNodes, all_ways: bool
+    engine_kind: str, valkeys: LocalNodes, all_styles: bool
 ) -> None:
     """Python's development mode reports unclosed resources, and errors during shutdown."""
     urls = [node.url for node in valkeys]
@@ -186,7 +186,7 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
         ["-X", "dev", "-W", "error"],
         urls=urls,
         engine_kind=engine_kind,
-        holdings=HOLDINGS if all_ways else HOLDINGS[:1],
+        holdings=HOLDING_STYLES if all_styles else HOLDING_STYLES[:1],
         how="normally",
         busy=False,
     ) as process:

@@ -1,5 +1,5 @@
-"""A failed program is `TimingFailure`, which earns a second attempt, only if all it did wrong was
-to be slow.
+"""A failed program raises `TimingFailure`, which allows a retry, only if all its failures are timing
+failures.
 """
 
 import subprocess
@@ -45,7 +45,7 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "expected"), CASES.values(), ids=CASES)
-def test_the_error_of_a_failed_program(code, expected):
+def test_program_failure_counts_as_timing_only_if_nothing_else_failed(code, expected):
     command = [sys.executable, "-c", PRELUDE + code]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process,

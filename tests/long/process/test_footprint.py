@@ -11,8 +11,8 @@ from redbolt.local import LocalNodes
 from tests.support.faults import FAULTS, FaultyNodes
 from tests.support.programs import expect, finish, program, send_line
 
-MOST_ROUNDS = 16
-NOISE = {"objects": 5_000, "heap": 15_000}
+MAX_ROUNDS = 16
+TOLERATED_GROWTH = {"objects": 5_000, "heap": 15_000}
 """Bytes that each round may add: error texts stay in memory, and Python keeps some freed memory.
 
 The sanitizer finds smaller leaks of the core; see `make sanitize`.
@@ -23,25 +23,27 @@ The sanitizer finds smaller leaks of the core; see `make sanitize`.
 @pytest.mark.parametrize("fault", FAULTS)
 def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valkeys: LocalNodes) -> None:
     """The process uses locks from threads and tasks while three of five nodes fail, and afterwards."""
-    measured, growing = [], NOISE
+    measured, growing = [], TOLERATED_GROWTH
     with (
-        FaultyNodes(valkeys, 5, 3, fault, engine_kind) as field,
-        program("footprint", "rounds", urls=field.urls, engine_kind=engine_kind) as process,
+        FaultyNodes(valkeys, 5, 3, fault, engine_kind) as setup,
+        program("footprint", "rounds", urls=setup.urls, engine_kind=engine_kind) as process,
     ):
         assert process.stdout is not None
-        while growing and len(measured) < MOST_ROUNDS:  # caches fill during the first rounds; a leak goes on
-            field.start_fault()
+        while growing and len(measured) < MAX_ROUNDS:  # caches fill during the first rounds; a leak goes on
+            setup.start_fault()
             send_line(process)
             expect(process, "used")
-            field.clear_faults()
+            setup.clear_faults()
             send_line(process)
             if not (line := process.stdout.readline()):
                 break
             measured.append(json.loads(line))
             growing = {
-                what: noise
-                for what, noise in NOISE.items()
-                if all(later[what] - before[what] >= noise for before, later in pairwise(measured[1:]))
+                metric: tolerance
+                for metric, tolerance in TOLERATED_GROWTH.items()
+                if all(
+                    later[metric] - before[metric] >= tolerance for before, later in pairwise(measured[1:])
+                )
             }
         finish(process)
     assert not growing, measured

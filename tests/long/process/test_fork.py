@@ -16,17 +16,17 @@ from tests.support.processes import no_asan
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.lock_factories import lock_on
 
-no_proc = pytest.mark.skipif(
+needs_proc = pytest.mark.skipif(
     not os.path.isdir("/proc/self/fd"), reason="only Linux shows the descriptors of a process"
 )
 
 
-def gone(urls: list[str], within: float = 2) -> None:
+def assert_no_locks_left(urls: list[str], within: float = 2) -> None:
     """Check that no lock is left on the servers after ``within`` seconds (x SLACK) at most."""
 
     def is_empty() -> bool:
-        found = [(url, key) for url in urls for key in raw(url, "KEYS", "*")]
-        assert [(url, key) for url, key in found if not key.startswith(b"redisson_unlock_latch")] == []
+        keys = [(url, key) for url in urls for key in raw(url, "KEYS", "*")]
+        assert [(url, key) for url, key in keys if not key.startswith(b"redisson_unlock_latch")] == []
         return True
 
     eventually(is_empty, within, "nothing is left")
@@ -43,12 +43,12 @@ def urls_for(lock_type: str, nodes: LocalNodes) -> list[str]:
 @pytest.mark.gate
 @pytest.mark.slow
 @pytest.mark.parametrize("thread_local", [True, False])
-def test_a_lock_stays_the_parents(engine_kind: str, urls: list[str], thread_local: bool) -> None:
+def test_parent_keeps_its_lock_after_a_fork(engine_kind: str, urls: list[str], thread_local: bool) -> None:
     with program(
         "forks", "while_holding", urls=urls, engine_kind=engine_kind, thread_local=thread_local
     ) as process:
         finish(process)
-    gone(urls)
+    assert_no_locks_left(urls)
 
 
 @pytest.mark.slow
@@ -57,14 +57,14 @@ def test_a_forked_child_acquires_the_inherited_lock_after_its_parents_release(
 ) -> None:
     with program("forks", "then_take_over", urls=urls, engine_kind=engine_kind) as process:
         finish(process)
-    gone(urls)
+    assert_no_locks_left(urls)
 
 
 @pytest.mark.slow
-def test_a_grandchild(engine_kind: str, valkey: LocalNode) -> None:
+def test_grandchild_does_not_own_the_locks_of_its_ancestors(engine_kind: str, valkey: LocalNode) -> None:
     with program("forks", "with_grandchild", urls=[valkey.url], engine_kind=engine_kind) as process:
         finish(process)
-    gone([valkey.url])
+    assert_no_locks_left([valkey.url])
 
 
 @pytest.mark.slow
@@ -74,7 +74,7 @@ def test_tokens_are_different_after_a_fork(engine_kind: str, valkey: LocalNode) 
 
 
 @pytest.mark.slow
-def test_a_fork_by_a_signal_handler_in_the_middle_of_a_request(
+def test_fork_in_a_signal_handler_during_a_request_is_safe(
     engine_kind: str, valkeys: LocalNodes, urls: list[str]
 ) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=False) as process:
@@ -86,11 +86,11 @@ def test_a_fork_by_a_signal_handler_in_the_middle_of_a_request(
         for node in valkeys:
             node.resume()
         finish(process)
-    gone(urls)
+    assert_no_locks_left(urls)
 
 
 @pytest.mark.timing  # the first rounds must end before the signal, 50 ms later
-def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls: list[str]) -> None:
+def test_fork_in_a_signal_handler_between_two_requests_is_safe(engine_kind: str, urls: list[str]) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")
         for url in urls:
@@ -100,7 +100,7 @@ def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls:
         for url in urls:
             raw(url, "PEXPIRE", "name", 150)
         finish(process)
-    gone(urls)
+    assert_no_locks_left(urls)
 
 
 # ---- forks while leases are renewed ----
@@ -108,7 +108,7 @@ def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls:
 
 @pytest.mark.timing
 @pytest.mark.slow
-@no_proc
+@needs_proc
 @pytest.mark.parametrize(
     ("lock_type", "api", "holder"),
     [
@@ -119,65 +119,62 @@ def test_a_fork_by_a_signal_handler_between_two_requests(engine_kind: str, urls:
         ("ReentrantLock", "os.fork", "another thread"),
     ],
 )
-def test_a_renewed_lock_stays_the_parents(
+def test_parent_keeps_its_renewed_lock_after_a_fork(
     engine_kind: str, valkeys: LocalNodes, lock_type: str, api: str, holder: str
 ) -> None:
-    where = urls_for(lock_type, valkeys)
+    urls = urls_for(lock_type, valkeys)
     with program(
         "forks_with_renewal",
         "while_renewed",
         lock_type=lock_type,
-        urls=where,
+        urls=urls,
         engine_kind=engine_kind,
         api=api,
         holder=holder,
     ) as process:
         finish(process)
-    gone(where)
+    assert_no_locks_left(urls)
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@no_proc
+@needs_proc
 @no_asan
-def test_a_fork_at_any_moment_of_requests_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
-    where = urls_for("RedLock", valkeys)
+def test_fork_is_safe_at_any_moment_of_requests_and_renewals(engine_kind: str, valkeys: LocalNodes) -> None:
+    urls = urls_for("RedLock", valkeys)
     with program(
-        "forks_with_renewal", "at_any_moment", urls=where, engine_kind=engine_kind, times=100
+        "forks_with_renewal", "at_any_moment", urls=urls, engine_kind=engine_kind, times=100
     ) as process:
-        finish(process, 60, may_lose=r"kept \d")  # their leases last only 90 ms
+        finish(process, 60, may_lose=r"kept \d")  # the leases of these locks last only 90 ms
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@no_proc
+@needs_proc
 @pytest.mark.parametrize("lock_type", ["RedLock", "ReentrantLock"])
 def test_a_child_forked_in_c_does_not_own_its_parents_lock(
     engine_kind: str, valkeys: LocalNodes, lock_type: str
 ) -> None:
-    where = urls_for(lock_type, valkeys)
+    urls = urls_for(lock_type, valkeys)
     with program(
-        "forks_with_renewal",
-        "forked_in_c",
-        lock_type=lock_type,
-        urls=where,
-        engine_kind=engine_kind,
-        times=25,
+        "forks_with_renewal", "forked_in_c", lock_type=lock_type, urls=urls, engine_kind=engine_kind, times=25
     ) as process:
         finish(process)
-    gone(where)
+    assert_no_locks_left(urls)
 
 
-def test_a_child_of_a_fork_in_c_that_never_had_a_lease(engine_kind: str, valkeys: LocalNodes) -> None:
-    where = urls_for("RedLock", valkeys)
-    with program("forks_with_renewal", "without_a_lease", urls=where, engine_kind=engine_kind) as process:
+def test_child_forked_in_c_opens_its_own_connections_for_calls_without_a_lease(
+    engine_kind: str, valkeys: LocalNodes
+) -> None:
+    urls = urls_for("RedLock", valkeys)
+    with program("forks_with_renewal", "without_a_lease", urls=urls, engine_kind=engine_kind) as process:
         finish(process)
 
 
 # ---- exec ----
 
 
-DESCRIPTORS = """
+LIST_DESCRIPTORS = """
 import os
 for fd in os.listdir("/proc/self/fd"):
     try:
@@ -188,10 +185,10 @@ for fd in os.listdir("/proc/self/fd"):
 """
 
 
-def inherited() -> list[str]:
+def inherited_descriptors() -> list[str]:
     """The descriptors that a program inherits when it is executed now."""
     child = subprocess.run(
-        [sys.executable, "-c", DESCRIPTORS],
+        [sys.executable, "-c", LIST_DESCRIPTORS],
         close_fds=False,
         stdout=subprocess.PIPE,
         check=True,
@@ -200,9 +197,9 @@ def inherited() -> list[str]:
     return sorted(name for name in child.stdout.split() if name.startswith(("socket", "anon_inode", "pipe")))
 
 
-@no_proc
+@needs_proc
 def test_an_executed_child_inherits_no_connection(engine_kind: str, valkeys: LocalNodes) -> None:
-    before = inherited()
+    before = inherited_descriptors()
     urls = [node.url if i % 2 else node.unix_url for i, node in enumerate(valkeys)]
     local = [f"redis://localhost:{valkeys[0].port}"]
     with (
@@ -210,17 +207,17 @@ def test_an_executed_child_inherits_no_connection(engine_kind: str, valkeys: Loc
         lock_on(urls[:1], engine_kind, "b"),
         lock_on(local, engine_kind, "c"),
     ):
-        assert inherited() == before
+        assert inherited_descriptors() == before
         valkeys[4].kill()  # so that the watchdog has work to do, too
         with lock_on(urls, engine_kind, "d"):
-            assert inherited() == before
+            assert inherited_descriptors() == before
 
 
 @pytest.mark.slow
-@no_proc
-def test_an_executed_child_inherits_nothing_of_the_watchdog(engine_kind: str, valkeys: LocalNodes) -> None:
-    """This also holds while leases are renewed continuously and a thread waits for the loss of one."""
-    before = inherited()
+@needs_proc
+def test_executed_child_inherits_no_descriptor_of_the_watchdog(engine_kind: str, valkeys: LocalNodes) -> None:
+    """No descriptor leaks, even while leases are renewed and a thread waits for the loss of one."""
+    before = inherited_descriptors()
     urls = [node.url for node in valkeys]
     options = {"timeout": 0.5 * SLACK, "renew": True, "node_timeout": 2 * SLACK}
     with lock_on(urls, engine_kind, "a", **options) as lock, lock_on(urls[:1], engine_kind, "b", **options):
@@ -231,6 +228,6 @@ def test_an_executed_child_inherits_nothing_of_the_watchdog(engine_kind: str, va
         waiting.start()
         eventually(lambda: renewal.renewed)
         for _ in range(5):
-            assert inherited() == before
+            assert inherited_descriptors() == before
     waiting.join()
     assert not lost.is_set()

@@ -13,7 +13,7 @@ import pytest
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
-from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
+from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, each_library, require  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.programs import expect, finish, program, send_line
@@ -28,8 +28,8 @@ pytestmark = [
 
 
 @pytest.fixture(params=["without close", "after close"])
-def leaving(library, request):
-    """``with leaving(url, wake)`` runs a process that holds a lock during the block, and then exits.
+def holder_process(library, request):
+    """``with holder_process(url, wake)`` runs a process that holds a lock during the block, and then exits.
     ``wake()`` is called while its interpreter is being finalized.
     """
     require(library)
@@ -64,7 +64,7 @@ def sentinel() -> Iterator[tuple[LocalSentinels, FaultProxy, str]]:
 
 
 def stall_new_connections(proxy: FaultProxy) -> None:
-    """Cut all connections, and wait until a new one gets no reply."""
+    """Drop all connections, and wait until a new one gets no reply."""
     before = proxy.connections
     proxy.hold()
     proxy.reset_connections()
@@ -72,24 +72,24 @@ def stall_new_connections(proxy: FaultProxy) -> None:
 
 
 @pytest.mark.gate
-@libraries
-def test_the_exit_is_clean_while_a_thread_listens_to_a_sentinel(leaving, sentinel):
+@each_library
+def test_the_exit_is_clean_while_a_thread_listens_to_a_sentinel(holder_process, sentinel):
     group, proxy, url = sentinel
-    with leaving(url, proxy.reset_connections):
+    with holder_process(url, proxy.reset_connections):
         eventually(lambda: any(client["sub"] != "0" for client in client_list(group.sentinels[0])))
 
 
-@libraries
-def test_the_exit_is_clean_while_a_thread_connects_to_a_sentinel(leaving, sentinel):
+@each_library
+def test_the_exit_is_clean_while_a_thread_connects_to_a_sentinel(holder_process, sentinel):
     _, proxy, url = sentinel
-    with leaving(url, proxy.reset_connections):
+    with holder_process(url, proxy.reset_connections):
         stall_new_connections(proxy)
 
 
-@libraries
-def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(leaving, sentinel):
+@each_library
+def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(holder_process, sentinel):
     group, proxy, url = sentinel
-    with leaving(url, proxy.reset_connections, hubs=2):
+    with holder_process(url, proxy.reset_connections, hubs=2):
         wait_for_renewal(group.primary)
         proxy.hold()
         raw(group.primary, "CLIENT", "KILL", "TYPE", "normal")
@@ -98,19 +98,19 @@ def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(leaving, sentine
 @pytest.mark.parametrize(
     ("library", "threads"), [("gevent", "patched"), ("gevent", "real"), ("eventlet", "patched")]
 )
-def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(leaving, valkey, threads):
+def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(holder_process, valkey, threads):
     with FaultProxy(valkey) as proxy:
-        with leaving(
+        with holder_process(
             proxy.url, proxy.reset_connections, has_real_threads=threads == "real", custom_connect=True
         ):
             stall_new_connections(proxy)
 
 
-@libraries
-def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(leaving):
+@each_library
+def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(holder_process):
     with LocalCluster() as cluster:
         move = SlotMove(cluster, NAME)
-        with leaving(cluster.url, move.target.resume):
+        with holder_process(cluster.url, move.target.resume):
             move.begin()
             move.keys()
             wait_for_renewal(move.target, is_importing=True)
@@ -119,17 +119,17 @@ def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(leaving):
 
 @pytest.mark.optional
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-@libraries
-def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(leaving, kind, request):
+@each_library
+def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(holder_process, kind, request):
     database = request.getfixturevalue(kind)
     database.admin("DROP TABLE IF EXISTS redbolt_locks")  # it may have the lease of an earlier case
     with FaultProxy(("127.0.0.1", database.port)) as proxy:
         # Under eventlet, psycopg waits in C code instead of the hub.
-        with leaving(database.url_of(port=proxy.port), proxy.reset_connections, hubs=0):
+        with holder_process(database.url_of(port=proxy.port), proxy.reset_connections, hubs=0):
             stall_new_connections(proxy)
 
 
-@libraries
+@each_library
 def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
     require(library)
     with program(
@@ -138,8 +138,8 @@ def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
         assert json.loads(finish(child, 120)) == [0] * 80
 
 
-@libraries
-def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
+@each_library
+def test_lease_is_still_renewed_during_the_last_exit_handler(library, sentinel):
     require(library)
     group, _, url = sentinel
     with program("greenlet_exits", "locks_in_last_handler", patch_first_flags(library), url=url) as child:
@@ -152,7 +152,7 @@ def test_the_last_exit_handler_still_has_its_lease_renewed(library, sentinel):
 
 
 @pytest.mark.timing
-@libraries
+@each_library
 def test_a_thread_that_is_stuck_delays_the_exit_no_longer_than_guaranteed(library):
     require(library)
     with program("greenlet_exits", "exit_with_stuck_thread", patch_first_flags(library)) as child:

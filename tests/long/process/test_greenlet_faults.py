@@ -10,15 +10,15 @@ import pytest
 
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.clients.test_cluster import SlotMove
-from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, libraries, require  # noqa: F401
+from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, each_library, require  # noqa: F401
 from tests.support.clients import Client, eventually, raw
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.greenlets import patch_first_flags
 
-pytestmark = [pytest.mark.slow, libraries]
+pytestmark = [pytest.mark.slow, each_library]
 NAME = "invoice"
-BRIEF_LOCKS = r"\{invoice\}:\d+:\d+"
-"""Those of the busy greenlets. A failover loses the ones that have not reached the replica."""
+SHORT_LIVED_LOCKS = r"\{invoice\}:\d+:\d+"
+"""The locks of the busy greenlets. A failover loses those that have not reached the replica."""
 
 
 @pytest.fixture(params=["busy", "blocked"])
@@ -33,35 +33,35 @@ def holder(library, request):
             expect(process, "holding")
             yield
             send_line(process)
-            assert json.loads(finish(process, may_lose=BRIEF_LOCKS)) is True
+            assert json.loads(finish(process, may_lose=SHORT_LIVED_LOCKS)) is True
 
     return hold
 
 
 def wait_for_renewal(node: LocalNode, is_importing: bool = False) -> None:
-    def life_ms() -> int:
+    def ttl_ms() -> int:
         if is_importing:
             client.ask("ASKING")
         return int(client.ask("PTTL", NAME).removeprefix(b":"))
 
     def is_renewed_or_gone() -> bool:
-        lives_ms.append(life_ms())
-        return not 0 < lives_ms[-1] <= min(lives_ms)
+        ttls_ms.append(ttl_ms())
+        return not 0 < ttls_ms[-1] <= min(ttls_ms)
 
-    lives_ms: list[int] = []
+    ttls_ms: list[int] = []
     with Client(node) as client:
         eventually(is_renewed_or_gone, 15)
-    assert lives_ms[-1] > 0, "the lease has expired"
+    assert ttls_ms[-1] > 0, "the lease has expired"
 
 
-@pytest.mark.parametrize("way", ["address", "host name", pytest.param("TLS", marks=pytest.mark.optional)])
-def test_a_lease_survives_cut_connections(holder, way):
-    if way == "TLS" and not (shutil.which("redis-server") and shutil.which("openssl")):
+@pytest.mark.parametrize("mode", ["address", "host name", pytest.param("TLS", marks=pytest.mark.optional)])
+def test_lease_survives_killed_connections(holder, mode):
+    if mode == "TLS" and not (shutil.which("redis-server") and shutil.which("openssl")):
         pytest.skip("TLS needs redis-server and openssl")
-    with LocalNodes(tls=True, server="redis-server") if way == "TLS" else LocalNodes() as nodes:
+    with LocalNodes(tls=True, server="redis-server") if mode == "TLS" else LocalNodes() as nodes:
         node = nodes[0]
-        url = node.tls_url if way == "TLS" else node.url
-        with holder(url.replace("127.0.0.1", "localhost") if way == "host name" else url):
+        url = node.tls_url if mode == "TLS" else node.url
+        with holder(url.replace("127.0.0.1", "localhost") if mode == "host name" else url):
             for _ in range(3):
                 assert int(raw(node, "CLIENT", "KILL", "TYPE", "normal"))
                 wait_for_renewal(node)

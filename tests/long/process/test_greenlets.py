@@ -34,10 +34,10 @@ from tests.support.timing_checks import timing_check
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
-MOMENTS = (PATCH_FIRST, PATCH_AFTER_IMPORT, PATCH_AFTER_LOCKS)
+PATCH_TIMES = (PATCH_FIRST, PATCH_AFTER_IMPORT, PATCH_AFTER_LOCKS)
 
-libraries = pytest.mark.parametrize("library", LIBRARIES)
-moments = pytest.mark.parametrize("when", MOMENTS)
+each_library = pytest.mark.parametrize("library", LIBRARIES)
+each_patch_time = pytest.mark.parametrize("when", PATCH_TIMES)
 
 
 def require(*packages: str) -> None:
@@ -55,7 +55,7 @@ def _no_guard_zones_on_the_stack(monkeypatch):
     monkeypatch.setenv("ASAN_OPTIONS", "detect_stack_use_after_return=1", prepend=":")
 
 
-def told(scenario: str, library: str, when: str, may_lose: str = "", **arguments: Any) -> Any:
+def run_scenario(scenario: str, library: str, when: str, may_lose: str = "", **arguments: Any) -> Any:
     """The result of a scenario of `tests.support.programs.greenlets`."""
     require(library)
     flags = patch_first_flags(library) if when == PATCH_FIRST else ()
@@ -68,14 +68,14 @@ def three_urls(nodes: LocalNodes) -> list[str]:
 
 
 @pytest.mark.slow
-@libraries
-@moments
-def test_a_greenlet_has_its_own_value_whenever_threads_were_patched(library: str, when: str) -> None:
-    facts = told("thread_locals", library, when)
+@each_library
+@each_patch_time
+def test_thread_local_is_per_greenlet_regardless_of_patch_time(library: str, when: str) -> None:
+    facts = run_scenario("thread_locals", library, when)
     assert facts == dict.fromkeys(facts, True)
 
 
-def test_a_thread_has_its_own_value_until_it_ends() -> None:
+def test_thread_local_value_is_per_thread_and_freed_when_the_thread_ends() -> None:
     class Value:
         def __del__(self) -> None:
             ended.append(id(self))
@@ -85,11 +85,11 @@ def test_a_thread_has_its_own_value_until_it_ends() -> None:
     local = _process.ThreadLocal(Value)
     mine = local.get()
 
-    def look() -> None:
+    def read_twice() -> None:
         seen.extend([id(local.get()), id(local.get())])
 
     for _ in range(2):
-        thread = threading.Thread(target=look)
+        thread = threading.Thread(target=read_twice)
         thread.start()
         thread.join()
     assert seen[0] == seen[1] != id(mine)
@@ -99,48 +99,52 @@ def test_a_thread_has_its_own_value_until_it_ends() -> None:
 
 
 @pytest.mark.slow
-@libraries
-@moments
+@each_library
+@each_patch_time
 def test_the_pure_engine_is_chosen_for_greenlets_and_the_native_one_refused(library: str, when: str) -> None:
-    said = told("engine_choice", library, when)
+    result = run_scenario("engine_choice", library, when)
     reason = (
         f"{library} has patched threads, and a greenlet that waits in the native engine blocks all others"
     )
-    assert said.pop("before") == ("native" if when == PATCH_AFTER_LOCKS else "pure")
+    assert result.pop("before") == ("native" if when == PATCH_AFTER_LOCKS else "pure")
     for choice in ("default", "older lock", "new lock"):
-        assert said.pop(choice) == f"pure ({reason})"
-    assert set(said) == {"engine()", "engine=", "REDBOLT_ENGINE"}
-    for way, text in said.items():
-        source = "REDBOLT_ENGINE" if way == "REDBOLT_ENGINE" else "engine="
+        assert result.pop(choice) == f"pure ({reason})"
+    assert set(result) == {"engine()", "engine=", "REDBOLT_ENGINE"}
+    for mode, text in result.items():
+        source = "REDBOLT_ENGINE" if mode == "REDBOLT_ENGINE" else "engine="
         assert text.startswith(f"the native engine is forced by {source}, but {reason}")
         assert "remove that setting, or force the engine 'pure'" in text
 
 
 @pytest.mark.slow
-@libraries
-@moments
-def test_greenlets_wait_for_each_other_while_others_run(library: str, when: str, valkeys: LocalNodes) -> None:
-    seen = told("waits", library, when, urls=three_urls(valkeys), forced=None)
-    assert len(seen) == 4 * len(LOCK_TYPES)
-    assert set(seen.values()) == {"held waits ran ran ran ran ran released held"}
+@each_library
+@each_patch_time
+def test_greenlet_waiting_for_a_lock_does_not_block_other_greenlets(
+    library: str, when: str, valkeys: LocalNodes
+) -> None:
+    result = run_scenario("waits", library, when, urls=three_urls(valkeys), forced=None)
+    assert len(result) == 4 * len(LOCK_TYPES)
+    assert set(result.values()) == {"held waits ran ran ran ran ran released held"}
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@libraries
-@moments
+@each_library
+@each_patch_time
 def test_greenlets_keep_renewed_locks_and_are_notified_of_a_loss(
     library: str, when: str, valkeys: LocalNodes
 ) -> None:
-    tried, heard, held, calls = False, True, False, 1
-    seen = told("losses", library, when, may_lose="plain|reentrant|many", urls=three_urls(valkeys))
-    assert seen == {lock_type: [tried, heard, held, calls] for lock_type in LOCK_TYPES}
+    contender_acquired, notified, held, calls = False, True, False, 1
+    result = run_scenario("losses", library, when, may_lose="plain|reentrant|many", urls=three_urls(valkeys))
+    assert result == {lock_type: [contender_acquired, notified, held, calls] for lock_type in LOCK_TYPES}
 
 
 @pytest.mark.timing
 @pytest.mark.slow
-@libraries
-def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: LocalNodes) -> None:
+@each_library
+def test_releasing_a_lock_acquired_before_patching_does_not_block_greenlets(
+    library: str, valkeys: LocalNodes
+) -> None:
     require(library)
     with program("greenlets", "releases", library=library, urls=three_urls(valkeys)) as process:
         others_ran = json.loads(finish(process))
@@ -149,52 +153,52 @@ def test_others_run_while_a_lock_from_before_is_released(library: str, valkeys: 
 
 
 @pytest.mark.slow
-@libraries
-@moments
+@each_library
+@each_patch_time
 def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str, valkeys: LocalNodes) -> None:
     waiters, free, again = 0, True, True
-    seen = told("aborted_waits", library, when, urls=three_urls(valkeys))
-    assert seen == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
+    result = run_scenario("aborted_waits", library, when, urls=three_urls(valkeys))
+    assert result == {lock_type: [["timeout"] * 3, waiters, free, again] for lock_type in LOCK_TYPES}
 
 
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.skipif(sys.platform != "linux", reason="counting native threads needs Linux's /proc")
-@libraries
+@each_library
 @pytest.mark.parametrize(
-    "way", ["patched first", "patched later", "reconnects", "dials", "postgresql", "mariadb"]
+    "mode", ["patched first", "patched later", "reconnects", "dials", "postgresql", "mariadb"]
 )
-def test_a_lease_is_renewed_while_all_greenlets_stand_still(library, way, valkey, request):
-    url = request.getfixturevalue(way).url if way in ("postgresql", "mariadb") else valkey.url
-    url = url.replace("127.0.0.1", "localhost") if way == "reconnects" else url
-    when = PATCH_AFTER_IMPORT if way == "patched later" else PATCH_FIRST
-    is_kept, new_threads = told(
+def test_lease_is_renewed_while_all_greenlets_are_blocked(library, mode, valkey, request):
+    url = request.getfixturevalue(mode).url if mode in ("postgresql", "mariadb") else valkey.url
+    url = url.replace("127.0.0.1", "localhost") if mode == "reconnects" else url
+    when = PATCH_AFTER_IMPORT if mode == "patched later" else PATCH_FIRST
+    is_kept, new_threads = run_scenario(
         "blocked_hub",
         library,
         when,
         url=url,
-        disconnects=way in ("reconnects", "dials"),
-        custom_connect=way == "dials",
+        disconnects=mode in ("reconnects", "dials"),
+        custom_connect=mode == "dials",
     )
     assert is_kept
-    assert new_threads <= 2  # gevent has one to resolve names
+    assert new_threads <= 2  # gevent has a thread for name resolution
 
 
 @pytest.mark.slow
-@libraries
-def test_a_standstill_does_not_count_against_the_server(library, valkey):
-    assert told("connects_late", library, PATCH_FIRST, url=valkey.url) == [True] * 10
+@each_library
+def test_blocked_greenlet_hub_does_not_cause_connect_timeouts(library, valkey):
+    assert run_scenario("connects_late", library, PATCH_FIRST, url=valkey.url) == [True] * 10
 
 
 @pytest.mark.slow
 @pytest.mark.gate
 def test_zookeeper_warns_about_greenlets(request):
-    [message] = told("warns", "gevent", PATCH_FIRST, url=request.getfixturevalue("zookeepers").url)
+    [message] = run_scenario("warns", "gevent", PATCH_FIRST, url=request.getfixturevalue("zookeepers").url)
     assert "the heartbeats to ZooKeeper are sent by a greenlet" in message
 
 
 @pytest.mark.slow
-def test_a_celery_worker_keeps_its_lock_through_a_query_of_three_leases(valkey, request):
+def test_celery_worker_keeps_its_lock_during_a_query_that_lasts_three_leases(valkey, request):
     command = ["celery", "-A", "tests.support.programs.jobs:celery", "worker", "-P", "gevent", "-l", "error"]
     database = request.getfixturevalue("postgresql").url
     with (
@@ -205,15 +209,17 @@ def test_a_celery_worker_keeps_its_lock_through_a_query_of_three_leases(valkey, 
 
 
 @pytest.mark.slow
-@libraries
-def test_local_servers_start_without_a_complaint(library: str) -> None:
-    assert told("servers", library, PATCH_FIRST) is True
+@each_library
+def test_local_servers_start_under_greenlets_without_warnings(library: str) -> None:
+    assert run_scenario("servers", library, PATCH_FIRST) is True
 
 
 @pytest.mark.slow
-@moments
+@each_patch_time
 def test_real_threads_and_greenlets_exclude_one_another(when: str, valkeys: LocalNodes) -> None:
-    assert told("contention", "gevent", when, urls=three_urls(valkeys)) == dict.fromkeys(LOCK_TYPES, 45)
+    assert run_scenario("contention", "gevent", when, urls=three_urls(valkeys)) == dict.fromkeys(
+        LOCK_TYPES, 45
+    )
 
 
 @pytest.mark.slow
@@ -230,23 +236,23 @@ def test_asyncio_cluster_and_compatible_locks_survive_a_later_patch(valkey: Loca
 
 @pytest.mark.slow
 @needs_epoll
-def test_real_threads_beside_eventlet_are_refused(valkeys: LocalNodes) -> None:
-    said = told("refused", "eventlet", PATCH_FIRST, urls=three_urls(valkeys), forced=None)
+def test_locks_in_native_threads_raise_under_eventlet(valkeys: LocalNodes) -> None:
+    result = run_scenario("refused", "eventlet", PATCH_FIRST, urls=three_urls(valkeys), forced=None)
     text = (
         "eventlet has patched threads, so locks do not work in native threads (eventlet.tpool): use the lock"
         " in a green thread"
     )
-    assert said == dict.fromkeys(LOCK_TYPES, f"RuntimeError: {text}")
+    assert result == dict.fromkeys(LOCK_TYPES, f"RuntimeError: {text}")
 
 
 @pytest.mark.slow
-@libraries
+@each_library
 def test_patching_after_the_pure_engine_was_used_is_refused(library: str, valkeys: LocalNodes) -> None:
-    said = told("refused", library, PATCH_AFTER_LOCKS, urls=three_urls(valkeys), forced="pure")
-    assert said["Lock"].startswith(
+    result = run_scenario("refused", library, PATCH_AFTER_LOCKS, urls=three_urls(valkeys), forced="pure")
+    assert result["Lock"].startswith(
         f"SetupError: {library} has patched threads after locks of the pure engine"
     )
-    assert said["Lock"].endswith("apply the monkey patch before using any lock")
+    assert result["Lock"].endswith("apply the monkey patch before using any lock")
 
 
 @contextmanager
@@ -276,19 +282,19 @@ def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, val
         command += ["--preload"] * preload
         with server(valkey.url, *command, "tests.support.programs.jobs:application", pass_fds=[fd]):
 
-            def ask(_: int) -> str:
-                with urlopen(f"http://127.0.0.1:{port}/", timeout=30 * SLACK) as answer:
-                    text: str = answer.read().decode()
+            def fetch(_: int) -> str:
+                with urlopen(f"http://127.0.0.1:{port}/", timeout=30 * SLACK) as response:
+                    text: str = response.read().decode()
                     return text
 
             with ThreadPoolExecutor(10) as pool:
-                answers = list(pool.map(ask, range(30)))
-    assert {answer.partition(" (gevent has patched")[0] for answer in answers} == {"pure"}
+                responses = list(pool.map(fetch, range(30)))
+    assert {response.partition(" (gevent has patched")[0] for response in responses} == {"pure"}
     assert int(raw(valkey, "GET", "count")) == 30
 
 
 @pytest.mark.slow
-@libraries
+@each_library
 def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) -> None:
     require(library, "celery")
     command = [
@@ -307,6 +313,6 @@ def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) ->
         server(valkey.url, *command, "-l", "error", stdout=subprocess.DEVNULL),
         program("jobs", "ask", environment={"LOCKS": valkey.url}, count=30, limit=90 * SLACK) as client,
     ):
-        answers = json.loads(finish(client, 120))
-    assert {answer.partition(" has patched")[0] for answer in answers} == {f"pure ({library}"}
+        responses = json.loads(finish(client, 120))
+    assert {response.partition(" has patched")[0] for response in responses} == {f"pure ({library}"}
     assert int(raw(valkey, "GET", "count")) == 30

@@ -1,4 +1,4 @@
-"""Check the workflows, and rehearse the jobs that build a release. Nothing is published.
+"""Check the workflows, and dry-run the jobs that build a release. Nothing is published.
 
     python -m tests.long.release [--pythons 3.12 3.14] [--no-tests] [--containers]
 
@@ -12,9 +12,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.long.release.rehearsal import Rehearsal, jobs_of
-from tests.long.release.tools import ROOT, Failure, parser_of, run, step
+from tests.long.release.tools import ROOT, ReleaseCheckError, make_parser, run, step
 from tests.long.release.wheels import DIST
+from tests.long.release.workflow_dry_run import WorkflowDryRun, jobs_of
 
 ACTIONLINT = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
 
@@ -30,7 +30,9 @@ def actionlint() -> str | Path:
     elif shutil.which("go"):
         run("go", "install", ACTIONLINT, GOBIN=str(tools / "bin"))
     else:
-        raise Failure("actionlint is missing: conda-forge and Homebrew have it, and Go can compile it")
+        raise ReleaseCheckError(
+            "actionlint is missing: conda-forge and Homebrew have it, and Go can compile it"
+        )
     return tools / "bin" / "actionlint"
 
 
@@ -49,7 +51,7 @@ def without_containers(job: dict) -> dict:
 
 
 def main() -> int:
-    parser = parser_of("release-check", __doc__)
+    parser = make_parser("release-check", __doc__)
     parser.add_argument("--containers", action="store_true", help="let cibuildwheel build; needs Docker")
     arguments = parser.parse_args()
     options = ["--pythons", *arguments.pythons]
@@ -62,11 +64,11 @@ def main() -> int:
         wheels = jobs["wheels"] if arguments.containers else without_containers(jobs["wheels"])
         shutil.rmtree(DIST, ignore_errors=True)
         with tempfile.TemporaryDirectory() as folder:
-            rehearsal = Rehearsal(ROOT, Path(folder), ARGS=" ".join(options))
-            workspace = rehearsal.run_job("sdist", jobs["sdist"])
+            dry_run = WorkflowDryRun(ROOT, Path(folder), ARGS=" ".join(options))
+            workspace = dry_run.run_job("sdist", jobs["sdist"])
             shutil.copytree(workspace / "dist", DIST)
-            rehearsal.run_job("wheels", wheels)
-    except Failure as failure:
+            dry_run.run_job("wheels", wheels)
+    except ReleaseCheckError as failure:
         print(f"FAILED\n{failure}")
         return 1
     return 0

@@ -12,14 +12,24 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.long.release.tools import ROOT, SETTINGS, TOOLS, Failure, parser_of, pythons, run, step, supported
+from tests.long.release.tools import (
+    PYPROJECT,
+    ROOT,
+    TOOLS,
+    ReleaseCheckError,
+    find_pythons,
+    make_parser,
+    run,
+    step,
+    supported_versions,
+)
 from tests.long.release.wheels import (
     DIST,
     build_sdist,
     build_wheel,
     engine_of,
     install,
-    install_again,
+    install_with,
     readme_extras,
     run_readme,
 )
@@ -39,15 +49,15 @@ def check_identifiers() -> str:
     for platform, arch, tags in PLATFORMS:
         options = ("--platform", platform, "--archs", arch, "--print-build-identifiers")
         names = set(run(TOOLS / "cibuildwheel", *options).split())
-        wanted = {f"cp{version.replace('.', '')}-{tag}" for version in supported() for tag in tags}
-        if names != wanted:
-            raise Failure(f"cibuildwheel would build {sorted(names)}, not {sorted(wanted)}")
+        expected = {f"cp{version.replace('.', '')}-{tag}" for version in supported_versions() for tag in tags}
+        if names != expected:
+            raise ReleaseCheckError(f"cibuildwheel would build {sorted(names)}, not {sorted(expected)}")
         count += len(names)
     return f"{count} native wheels"
 
 
 def check_native(python: str, sdist: Path, tests: bool) -> str:
-    """The native wheel for one interpreter, installed where there is no compiler."""
+    """Build the native wheel for one interpreter, and test it without a compiler."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         wheel = build_wheel(python, sdist, folder, REDBOLT_REQUIRE_CORE="1")
@@ -55,7 +65,7 @@ def check_native(python: str, sdist: Path, tests: bool) -> str:
 
 
 def check_pure(python: str, sdist: Path, tests: bool) -> str:
-    """The wheel for all other systems."""
+    """Build and test the pure Python wheel, which all other systems use."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         wheel = build_wheel(python, sdist, folder, REDBOLT_PURE="1")
@@ -64,22 +74,22 @@ def check_pure(python: str, sdist: Path, tests: bool) -> str:
 
 def check_installed(python: str, wheel: Path, folder: Path, tests: bool, *engines: str) -> str:
     """Install a wheel without a compiler, and test it away from the sources."""
-    needed = SETTINGS["dependency-groups"]["installed"]
+    needed = PYPROJECT["dependency-groups"]["installed"]
     binary = ("--only-binary", ":all:")
     redbolt = f"{wheel}{readme_extras()}"
     interpreter = install(python, folder / "installed", *binary, redbolt, *needed, **NO_COMPILER)
     run_readme(interpreter, folder)
     # Copies, as in cibuildwheel: through a link, the tests could reach the rest of the repository.
-    run("cp", "-R", *SETTINGS["tool"]["cibuildwheel"]["test-sources"], folder)
-    options = () if tests else ("--collect-only",)  # that imports all of it
+    run("cp", "-R", *PYPROJECT["tool"]["cibuildwheel"]["test-sources"], folder)
+    options = () if tests else ("--collect-only",)  # collecting imports all test modules
     return run(interpreter, "-m", "tests.installed", *engines, *options, cwd=folder).splitlines()[-1]
 
 
-def check_choice(python: str) -> str:
+def check_wheel_selection(python: str) -> str:
     """Of the wheels in ``dist``, installers take the native one that fits, or else the pure one."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        interpreter = install(python, folder / "installed", "pip", *SETTINGS["project"]["dependencies"])
+        interpreter = install(python, folder / "installed", "pip", *PYPROJECT["project"]["dependencies"])
         tag = run(interpreter, "-c", "import sys; print('-cp%d%d-' % sys.version_info[:2])").strip()
         others = folder / "others"
         others.mkdir()
@@ -89,39 +99,41 @@ def check_choice(python: str) -> str:
         options = ("--no-index", "--no-deps", "redbolt", "--find-links")
         for links, engine in ((others, "pure"), (DIST, "native")):
             for installer in (("pip", "--force-reinstall"), ("uv", "--reinstall", "--no-cache")):
-                install_again(interpreter, *installer, *options, links)
+                install_with(interpreter, *installer, *options, links)
                 if not (choice := engine_of(interpreter, folder)).startswith(engine):
-                    raise Failure(f"{installer[0]} installed an engine that is {choice}, not {engine}")
+                    raise ReleaseCheckError(
+                        f"{installer[0]} installed an engine that is {choice}, not {engine}"
+                    )
     return "pip and uv take the native wheel, or else the pure one"
 
 
-def check_repository(python: str, installer: str) -> str:
+def check_git_install(python: str, installer: str) -> str:
     """Install from a git URL, as from GitHub, and run the README's programs."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         interpreter = install(python, folder / "installed", "pip")
-        install_again(interpreter, installer, f"redbolt{readme_extras()} @ git+file://localhost{ROOT}")
+        install_with(interpreter, installer, f"redbolt{readme_extras()} @ git+file://localhost{ROOT}")
         run_readme(interpreter, folder)
         if not (choice := engine_of(interpreter, folder)).startswith("native"):
-            raise Failure(f"the engine is {choice}")
+            raise ReleaseCheckError(f"the engine is {choice}")
     return choice
 
 
 def main() -> int:
-    arguments = parser_of("release-dist", __doc__).parse_args()
+    arguments = make_parser("release-dist", __doc__).parse_args()
     tests = not arguments.no_tests
     try:
         step("cibuildwheel", check_identifiers)
         sdist = step("sdist", build_sdist)
-        found = pythons(arguments.pythons)
-        for version, python in found.items():
+        interpreters = find_pythons(arguments.pythons)
+        for version, python in interpreters.items():
             step(f"CPython {version}", check_native, python, sdist, tests)
-        python = next(reversed(found.values()))
+        python = next(reversed(interpreters.values()))
         step("other systems", check_pure, python, sdist, tests)
-        step("choice of a wheel", check_choice, python)
+        step("choice of a wheel", check_wheel_selection, python)
         for installer in ("pip", "uv"):
-            step(f"{installer} install git+...", check_repository, python, installer)
-    except Failure as failure:
+            step(f"{installer} install git+...", check_git_install, python, installer)
+    except ReleaseCheckError as failure:
         print(f"FAILED\n{failure}")
         return 1
     return 0

@@ -1,4 +1,6 @@
-"""Each missing extra gives the same kind of advice, and none sends a user to an index for redbolt."""
+"""Each missing extra gives the same kind of install hint, and none tells a user to get redbolt from
+an index.
+"""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""What the steps of `tests.long.release` share: commands, settings, and the interpreters of this machine."""
+"""Shared helpers of `tests.long.release`: commands, settings, and the interpreters of this machine."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from typing import TypeVar
 
 ROOT = Path(__file__).parents[3]
 TOOLS = Path(sys.executable).parent  # where the dependency group `release` is installed
-SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 T = TypeVar("T")
 
 
-class Failure(Exception):
-    """Something is not as a release needs it."""
+class ReleaseCheckError(Exception):
+    """A release check has failed."""
 
 
-def parser_of(target: str, docstring: str) -> argparse.ArgumentParser:
+def make_parser(target: str, docstring: str) -> argparse.ArgumentParser:
     """The options that both release targets of the Makefile take."""
     parser = argparse.ArgumentParser(prog=f"make {target} ARGS=...", description=docstring.splitlines()[0])
     parser.add_argument("--pythons", nargs="*", default=[], help="versions; default: all that are installed")
@@ -33,7 +33,7 @@ def parser_of(target: str, docstring: str) -> argparse.ArgumentParser:
 
 
 def step(title: str, action: Callable[..., T], *arguments: object) -> T:
-    """Do one step, and print what came of it."""
+    """Run one step, and print its result."""
     print(f"{title} ...", end=" ", flush=True)
     started = time.monotonic()
     result = action(*arguments)
@@ -47,39 +47,43 @@ def step(title: str, action: Callable[..., T], *arguments: object) -> T:
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> str:
     """Run a command and return what it printed."""
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
-    done = subprocess.run(
+    result = subprocess.run(
         [*map(str, command)], cwd=cwd, env=env | environment, text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
     )  # fmt: skip
-    if done.returncode:
-        raise Failure(f"{' '.join(map(str, command))}\n{done.stdout[-6000:]}")
-    return done.stdout
+    if result.returncode:
+        raise ReleaseCheckError(f"{' '.join(map(str, command))}\n{result.stdout[-6000:]}")
+    return result.stdout
 
 
 def uv(*arguments: str | Path, **environment: str) -> str:
     return run(TOOLS / "uv", "--no-progress", *arguments, **environment)
 
 
-def pythons(wanted: list[str]) -> dict[str, str]:
+def find_pythons(wanted: list[str]) -> dict[str, str]:
     """The interpreters of this machine, by version: those of the classifiers that are installed."""
     shims = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
-    every = ":".join(
+    all_versions = ":".join(
         path.name for path in shims.glob("3.*")
     )  # pyenv's commands only work for chosen versions
-    found = {}
-    for version in wanted or supported():
+    interpreters = {}
+    for version in wanted or supported_versions():
         try:
-            path = uv("python", "find", "--no-python-downloads", f"cpython@{version}", PYENV_VERSION=every)
+            path = uv(
+                "python", "find", "--no-python-downloads", f"cpython@{version}", PYENV_VERSION=all_versions
+            )
             probe = "import sys; print(sys.executable)"
-            found[version] = run(path.splitlines()[-1], "-c", probe, PYENV_VERSION=every).strip()
-        except Failure as failure:
+            interpreters[version] = run(
+                path.splitlines()[-1], "-c", probe, PYENV_VERSION=all_versions
+            ).strip()
+        except ReleaseCheckError as failure:
             if wanted:
                 raise
             print(f"  CPython {version} is not installed here: {str(failure).splitlines()[-1]}")
-    return found
+    return interpreters
 
 
-def supported() -> list[str]:
+def supported_versions() -> list[str]:
     """The versions of Python that the metadata names."""
-    names = [line.rpartition(":: ")[2] for line in SETTINGS["project"]["classifiers"]]
+    names = [line.rpartition(":: ")[2] for line in PYPROJECT["project"]["classifiers"]]
     return [name for name in names if name.startswith("3.")]

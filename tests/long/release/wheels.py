@@ -12,10 +12,10 @@ import zipfile
 from pathlib import Path
 
 from redbolt.local import LocalNodes
-from tests.long.release.tools import ROOT, SETTINGS, TOOLS, Failure, run, uv
+from tests.long.release.tools import PYPROJECT, ROOT, TOOLS, ReleaseCheckError, run, uv
 
 DIST = ROOT / "dist"
-NOT_SHIPPED = (".ci/", ".git")  # the beginnings of paths that only the repository needs
+NOT_SHIPPED = (".ci/", ".git")  # prefixes of paths that only the repository needs
 GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/")
 
 
@@ -30,9 +30,9 @@ def build_sdist() -> Path:
         shipped = {member.name.partition("/")[2] for member in archive if member.isfile()}
     committed = set(run("git", "ls-files").splitlines())
     if missing := {name for name in committed - shipped if not name.startswith(NOT_SHIPPED)}:
-        raise Failure(f"not in the sdist: {sorted(missing)}")
+        raise ReleaseCheckError(f"not in the sdist: {sorted(missing)}")
     if extra := {name for name in shipped - committed if not name.startswith(GENERATED)}:
-        raise Failure(f"in the sdist, but not committed: {sorted(extra)}")
+        raise ReleaseCheckError(f"in the sdist, but not committed: {sorted(extra)}")
     run(TOOLS / "twine", "check", "--strict", sdist)
     return sdist
 
@@ -41,7 +41,7 @@ def build_wheel(python: str, sdist: Path, folder: Path, **environment: str) -> P
     """Build a wheel from the sdist without network, into ``dist``. A native one is repaired."""
     tools = folder / "tools"
     uv("venv", "--quiet", "--python", python, tools)
-    uv("pip", "install", "--quiet", "--python", tools, *SETTINGS["build-system"]["requires"])
+    uv("pip", "install", "--quiet", "--python", tools, *PYPROJECT["build-system"]["requires"])
     options = ("--no-index", "--no-deps", "--no-build-isolation", "--wheel-dir", folder)
     run(
         tools / "bin" / "python", "-m", "pip", "wheel", *options, sdist,
@@ -49,47 +49,47 @@ def build_wheel(python: str, sdist: Path, folder: Path, **environment: str) -> P
     )  # fmt: skip
     [wheel] = folder.glob("*.whl")
     if not wheel.name.endswith("-none-any.whl"):
-        wheel = _repaired(wheel, folder / "repaired")
-        _check_module(wheel, folder)
+        wheel = _repair_wheel(wheel, folder / "repaired")
+        _check_exported_symbols(wheel, folder)
     run(TOOLS / "twine", "check", "--strict", wheel)
     return Path(shutil.copy(wheel, DIST))
 
 
-def _repaired(wheel: Path, folder: Path) -> Path:
+def _repair_wheel(wheel: Path, folder: Path) -> Path:
     """The wheel with the tag of the oldest systems that it fits."""
     if sys.platform != "linux":
         return wheel
-    command = SETTINGS["tool"]["cibuildwheel"]["linux"]["repair-wheel-command"]
+    command = PYPROJECT["tool"]["cibuildwheel"]["linux"]["repair-wheel-command"]
     program, *options = (word.format(dest_dir=folder, wheel=wheel) for word in command.split())
     run(TOOLS / program, *options, PATH=f"{TOOLS}{os.pathsep}{os.environ['PATH']}")
     [repaired] = folder.glob("*.whl")
     return repaired
 
 
-def _check_module(wheel: Path, folder: Path) -> None:
-    """The module exports its init function alone."""
+def _check_exported_symbols(wheel: Path, folder: Path) -> None:
+    """Check that the extension module exports only its init function."""
     with zipfile.ZipFile(wheel) as archive:
         [name] = [name for name in archive.namelist() if name.endswith(".so")]
         module = archive.extract(name, folder)
     options = ["-gU"] if sys.platform == "darwin" else ["-D", "--defined-only"]
     exported = [line.split()[-1].lstrip("_") for line in run("nm", *options, module).splitlines()]
     if exported != ["PyInit__core"]:
-        raise Failure(f"{wheel.name} exports {exported}")
+        raise ReleaseCheckError(f"{wheel.name} exports {exported}")
 
 
-def install(python: str, folder: Path, *what: str | Path, **environment: str) -> Path:
+def install(python: str, folder: Path, *arguments: str | Path, **environment: str) -> Path:
     """Install something into a new environment, and return its interpreter."""
     uv("venv", "--quiet", "--python", python, folder)
-    uv("pip", "install", "--quiet", "--python", folder, *what, **environment)
+    uv("pip", "install", "--quiet", "--python", folder, *arguments, **environment)
     return folder / "bin" / "python"
 
 
-def install_again(interpreter: Path, installer: str, *what: str | Path) -> None:
+def install_with(interpreter: Path, installer: str, *arguments: str | Path) -> None:
     """Install something by pip or uv into the environment of an interpreter."""
     if installer == "uv":
-        uv("pip", "install", "--quiet", "--python", interpreter, *what)
+        uv("pip", "install", "--quiet", "--python", interpreter, *arguments)
     else:
-        run(interpreter, "-m", "pip", "install", "--quiet", *what)
+        run(interpreter, "-m", "pip", "install", "--quiet", *arguments)
 
 
 def engine_of(python: Path, folder: Path) -> str:
@@ -98,7 +98,7 @@ def engine_of(python: Path, folder: Path) -> str:
 
 
 def readme_extras() -> str:
-    """The extras that the README's line for installing names, with their brackets."""
+    """The extras in the README's install command, with their brackets."""
     [extras] = re.findall(r'^pip install "\.(\[.*\])"', (ROOT / "README.md").read_text(), re.MULTILINE)
     return extras
 
@@ -109,11 +109,12 @@ def run_readme(python: Path, folder: Path) -> None:
 
     programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     if not programs:
-        raise Failure("the README has no programs")
+        raise ReleaseCheckError("the README has no programs")
     with LocalNodes() as nodes:
         for program in programs:
-            if "django" in program:  # its readers have Django; the programs before it run without
-                install_again(python, "uv", "django")
+            # Django users already have Django; the earlier programs must run without it.
+            if "django" in program:
+                install_with(python, "uv", "django")
             printed = run(python, "-c", program.replace("redis://localhost:6379", nodes[0].url), cwd=folder)
             if not all(line in printed for line in re.findall(r"print\(.*\)  # (.*)", program)):
-                raise Failure(f"a program of the README printed {printed!r}:\n{program}")
+                raise ReleaseCheckError(f"a program of the README printed {printed!r}:\n{program}")

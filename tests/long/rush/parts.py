@@ -1,4 +1,4 @@
-"""The parts that turn a web recipe into a shop: a sale, a login, deadlines and another page."""
+"""The parts that turn a web recipe into a shop: a sale, a member lookup, deadlines and an unrelated page."""
 
 import asyncio
 import os
@@ -10,8 +10,8 @@ from contextvars import ContextVar
 import redis
 
 client = redis.Redis.from_url(os.environ["SHOP_RECORDS"])  # stands in for a database, so it has no faults
-WORK = 0.005  # seconds between reading the count and writing it
-SOLD_OUT = 410  # replaces the status 200 of a recipe that has no answer for an empty shelf
+SALE_SECONDS = 0.005  # seconds between reading the count and writing it
+SOLD_OUT = 410  # replaces the status 200 of a recipe that has no sold-out response
 _request = ContextVar("request")
 
 
@@ -36,7 +36,7 @@ def _is_in_stock(count):
     return count > 0
 
 
-def _write(count):
+def _write_sale(count):
     if _is_in_stock(count):
         pipeline = client.pipeline()
         record(pipeline)
@@ -46,14 +46,14 @@ def _write(count):
 def sell():
     """Sell one item from a count in Redis. Without a lock, this oversells."""
     count = int(client.get("available"))
-    time.sleep(WORK)
-    _write(count)
+    time.sleep(SALE_SECONDS)
+    _write_sale(count)
 
 
 async def sell_in_task():
     count = int(client.get("available"))
-    await asyncio.sleep(WORK)
-    _write(count)
+    await asyncio.sleep(SALE_SECONDS)
+    _write_sale(count)
 
 
 def is_member():
@@ -132,7 +132,7 @@ def _begin_request(buyer):
 
 
 def wsgi(app):
-    """Add the other page to a WSGI application."""
+    """Wrap a WSGI application, and add the page /other."""
 
     def serve(environ, start_response):
         request = _begin_request(environ.get("HTTP_X_BUYER", -1))
@@ -150,7 +150,7 @@ def wsgi(app):
 
 
 def asgi(app):
-    """Add the other page to an ASGI application, and cancel each request at its X-Deadline."""
+    """Wrap an ASGI application: add the page /other, and cancel each request at its X-Deadline."""
     import anyio
     from starlette.responses import Response
 

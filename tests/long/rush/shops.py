@@ -7,8 +7,8 @@ from tests.support.docs import ROOT, block_with
 
 STOCK = 50
 RECIPES, DATABASE_PAGE = "docs/recipes.md", "docs/stock-in-a-database.md"
-COUNT = "parts.record()"
-REPORT = """
+RECORD_SALE = "parts.record()"
+REPORT_ENDPOINT = """
 @app.get("/report")
 def report(session: Annotated[Session, Depends(get_session)]):
     session.execute(text("SELECT pg_sleep(0.1)"))
@@ -27,35 +27,37 @@ class Shop(NamedTuple):
     buyers_per_sale: int = 1
 
 
-def edited(code, *replacements):
+def replace_all(code, *replacements):
     for old, new in zip(replacements[::2], replacements[1::2], strict=True):
         assert old in code, old
         code = code.replace(old, new)
     return code
 
 
-def before(code, statement, work):
-    return edited(code, statement, f"{work}; {statement}")
+def insert_before(code, statement, work):
+    return replace_all(code, statement, f"{work}; {statement}")
 
 
-def example(name):
+def read_example(name):
     return (ROOT / "examples" / name).read_text()
 
 
 def fastapi_session():
-    code = edited(
+    code = replace_all(
         block_with(DATABASE_PAGE, "FastAPI()"),
         '"sqlite:///shop.db"',
         'sqlalchemy_url(os.environ["SHOP_DATABASE"])',
     )
-    code = before(code, "hold_until_commit(lock", 'parts.is_member() and session.scalar(text("SELECT 1"))')
-    code = before(code, "session.commit()", "session.execute(text(parts.order()))")
+    code = insert_before(
+        code, "hold_until_commit(lock", 'parts.is_member() and session.scalar(text("SELECT 1"))'
+    )
+    code = insert_before(code, "session.commit()", "session.execute(text(parts.order()))")
     return Shop("asgi", code, "POST /buy/chair")
 
 
 def fastapi_async_session():
     shop = fastapi_session()
-    code = edited(
+    code = replace_all(
         shop.code,
         *("import Session", "import Session; from sqlalchemy.ext.asyncio import *"),
         *("create_engine(", "create_async_engine("),
@@ -69,9 +71,9 @@ def fastapi_async_session():
 
 
 def commit_in_a_dependency():
-    """The rule of the 0.6.0 manual."""
+    """Commit in a dependency, as the manual of 0.6.0 recommends."""
     shop = fastapi_session()
-    code = edited(
+    code = replace_all(
         shop.code,
         *("session.commit()", "pass"),
         *("session.rollback()", "pass"),
@@ -83,63 +85,65 @@ def commit_in_a_dependency():
 
 
 def fastapi_dependency():
-    code = before(block_with(RECIPES, "OrderLock ="), 'return {"paid"', "await parts.sell_in_task()")
+    code = insert_before(block_with(RECIPES, "OrderLock ="), 'return {"paid"', "await parts.sell_in_task()")
     return Shop("asgi", code, "POST /orders/17/pay")
 
 
 def fastapi_dependency_with_sync_endpoint():
     shop = fastapi_dependency()
     return shop._replace(
-        code=edited(shop.code, "async def pay", "def pay", "await parts.sell_in_task", "parts.sell")
+        code=replace_all(shop.code, "async def pay", "def pay", "await parts.sell_in_task", "parts.sell")
     )
 
 
 def readme_view():
-    code = before(block_with("README.md", "non_atomic_requests"), "...  #", "parts.sell_in_django()")
-    code = before(code, "lock = ", "parts.look_up_member()")
+    code = insert_before(block_with("README.md", "non_atomic_requests"), "...  #", "parts.sell_in_django()")
+    code = insert_before(code, "lock = ", "parts.look_up_member()")
     return Shop("wsgi", code + 'app = parts.django_app(buy, sku="chair")')
 
 
 def django_until_commit():
-    code = before(
+    code = insert_before(
         block_with(RECIPES, "redbolt.django"), 'return JsonResponse({"paid"', "parts.sell_in_django()"
     )
-    code = before(code, "lock = ", "parts.look_up_member()")
+    code = insert_before(code, "lock = ", "parts.look_up_member()")
     return Shop("wsgi", code + "app = parts.django_app(pay, order=17)")
 
 
 def django_async_view():
-    code = edited(
+    code = replace_all(
         block_with("docs/asyncio.md", "async def pay(request"), 'print("charging", order)', "parts.sell()"
     )
     return Shop("asgi", code + "app = parts.django_app(pay, order=17)")
 
 
 def django_redis():
-    code = edited(block_with(RECIPES, "make_key"), 'print("refunding", order)', "parts.sell()")
+    code = replace_all(block_with(RECIPES, "make_key"), 'print("refunding", order)', "parts.sell()")
     view = "lambda request: HttpResponse(status=200 if refund(17) else 503)"
     return Shop("wsgi", f"{code}from django.http import HttpResponse\napp = parts.django_app({view})")
 
 
 def django_rate_limit():
-    code = before(block_with(RECIPES, "def search"), 'return JsonResponse({"results"', COUNT)
-    return Shop("wsgi", edited(code, "20/min", f"{STOCK}/day") + "app = parts.django_app(search)")
+    code = insert_before(block_with(RECIPES, "def search"), 'return JsonResponse({"results"', RECORD_SALE)
+    return Shop("wsgi", replace_all(code, "20/min", f"{STOCK}/day") + "app = parts.django_app(search)")
 
 
 def plain_wsgi():
-    return Shop("wsgi", before(block_with(RECIPES, "start_response"), 'status, body = "200', "parts.sell()"))
+    return Shop(
+        "wsgi", insert_before(block_with(RECIPES, "start_response"), 'status, body = "200', "parts.sell()")
+    )
 
 
 def django_pay_example():
-    code = edited(example("django_pay.py"), "charged.append(order)", "parts.sell()")
+    code = replace_all(read_example("django_pay.py"), "charged.append(order)", "parts.sell()")
     return Shop(
         "wsgi", code + 'servers.append(os.environ["SHOP_REDIS"])\napp = parts.django_app(pay, order=17)'
     )
 
 
 def django_stock_example():
-    code = edited(
-        example("django_stock.py"),
+    code = replace_all(
+        read_example("django_stock.py"),
         *("DATABASE_URL", "SHOP_DATABASE"),
         *("max_length=50", 'max_length=50, db_column="sku"'),
         *("IntegerField()", 'IntegerField(db_column="available")'),
@@ -150,31 +154,31 @@ def django_stock_example():
 
 
 def web_shop_example():
-    code = example("web_shop.py") + 'TTL = 600\napp = shop(os.environ["SHOP_REDIS"])'
+    code = read_example("web_shop.py") + 'TTL = 600\napp = shop(os.environ["SHOP_REDIS"])'
     return Shop("wsgi", code, "POST /reserve", '{"order": "{n}", "customer": "{n}"}', order_id="{n}")
 
 
 def ticket_shop_example():
     return Shop(
-        "asgi", example("ticket_shop.py"), "PUT /orders/{n}?customer={n}&tickets=1", order_id="order-{n}"
+        "asgi", read_example("ticket_shop.py"), "PUT /orders/{n}?customer={n}&tickets=1", order_id="order-{n}"
     )
 
 
 def idempotency_key_example():
     """Four buyers share each of 50 keys."""
-    code = before(example("idempotency_key.py"), "charges.append(", COUNT)
+    code = insert_before(read_example("idempotency_key.py"), "charges.append(", RECORD_SALE)
     code += 'app.state.redis = os.environ["SHOP_REDIS"]'
     return Shop("asgi", code, "POST /accounts/7/payments", '{"cents": 1}', buyers_per_sale=4)
 
 
 def rate_limit_example():
-    code = before(example("api_rate_limit.py"), "response.headers.update(", COUNT)
+    code = insert_before(read_example("api_rate_limit.py"), "response.headers.update(", RECORD_SALE)
     code += f'LIMIT = "{STOCK}/day"\napp = create_app(os.environ["SHOP_REDIS"], node_timeout=5)'
     return Shop("asgi", code, "GET /search")
 
 
 def locked_stream_example():
-    return Shop("asgi", example("locked_stream.py"), "GET /ann/chat/{n}")
+    return Shop("asgi", read_example("locked_stream.py"), "GET /ann/chat/{n}")
 
 
 def with_carts(shop, book):
@@ -188,23 +192,23 @@ def with_carts(shop, book):
         r"(?m)^( +).*?((?:await )?hold_until_commit)\(lock", rf"\1for item in {cart}: \2(item", code
     )
     if not count:
-        code = edited(code, "with lock,", f"with (cart := {cart})[0], cart[1],")
+        code = replace_all(code, "with lock,", f"with (cart := {cart})[0], cart[1],")
     if shop.interface == "asgi":
-        # The sale and the reports share the engine's pool, and both take their time.
-        code = edited(code, "SELECT available FROM", "SELECT available, pg_sleep(0.03) FROM") + (
-            REPORT.replace("def", "async def").replace("session.", "await session.")
+        # The sale and the reports share the SQLAlchemy engine's pool, and both are slow.
+        code = replace_all(code, "SELECT available FROM", "SELECT available, pg_sleep(0.03) FROM") + (
+            REPORT_ENDPOINT.replace("def", "async def").replace("session.", "await session.")
             if "AsyncSession" in code
-            else REPORT
+            else REPORT_ENDPOINT
         )
     return shop._replace(code=code.replace("lock:order:{order}", "lock:item:chair"))
 
 
-WITH_CARTS = [fastapi_session, fastapi_async_session, readme_view, django_until_commit]
-LIMITING = [django_rate_limit, rate_limit_example]
-SELLING = [
+CART_SHOPS = [fastapi_session, fastapi_async_session, readme_view, django_until_commit]
+RATE_LIMITED_SHOPS = [django_rate_limit, rate_limit_example]
+ALL_SHOPS = [
     fastapi_session, fastapi_async_session, fastapi_dependency, fastapi_dependency_with_sync_endpoint,
     readme_view, django_until_commit, django_async_view, django_redis, django_rate_limit, plain_wsgi,
     django_pay_example, django_stock_example, web_shop_example, ticket_shop_example, idempotency_key_example,
     rate_limit_example,
 ]  # fmt: skip
-SELLING_THROUGH_REDIS = [shop for shop in SELLING if shop not in (django_stock_example, *LIMITING)]
+REDIS_SHOPS = [shop for shop in ALL_SHOPS if shop not in (django_stock_example, *RATE_LIMITED_SHOPS)]

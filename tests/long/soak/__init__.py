@@ -1,1 +1,1 @@
-"""Long runs. The documentation contains their figures."""
+"""Soak tests. The documentation contains their figures."""

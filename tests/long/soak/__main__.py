@@ -20,12 +20,12 @@ from tests.support.cancels.operations import cancel_cases
 from tests.support.event_loops import LOOPS
 from tests.support.proxy import FaultProxy
 
-KINDS = ("native", "pure")
-HEAD = (
+ENGINES = ("native", "pure")
+HEADER = (
     "| operation | lock | engine | loop | path | cancels | before sending | under way | finished anyway"
     " | tokens left | longest until clear, ms |"
 )
-RULE = "|---|---|---|---|---|" + "--:|" * 6
+SEPARATOR = "|---|---|---|---|---|" + "--:|" * 6
 
 
 def row(names: Sequence[str], figures: CancelStats) -> str:
@@ -46,17 +46,17 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, help="of what is drawn in each cell")
     options = parser.parse_args(argv)
     started = time.monotonic()
-    wrong = skipped = 0
+    failed = skipped = 0
     sums: dict[tuple[str, str, str], CancelStats] = {}
-    print(HEAD, RULE, sep="\n")
+    print(HEADER, SEPARATOR, sep="\n")
     with ExitStack() as stack:
         nodes = stack.enter_context(LocalNodes(5))
         proxies = [stack.enter_context(FaultProxy(node)) for node in nodes]
         for (lock_type, operation), engine_kind, loop_kind, path in itertools.product(
-            cancel_cases(), KINDS, LOOPS, PATHS
+            cancel_cases(), ENGINES, LOOPS, PATHS
         ):
-            between = proxies if path == "delayed" else ()
-            cell = CancelCase(lock_type, operation, engine_kind, loop_kind, nodes, between, options.seed)
+            used_proxies = proxies if path == "delayed" else ()
+            cell = CancelCase(lock_type, operation, engine_kind, loop_kind, nodes, used_proxies, options.seed)
             if options.only not in str(cell):
                 continue
             if time.monotonic() - started > options.minutes * 60:
@@ -65,22 +65,22 @@ def main(argv: Sequence[str] | None = None) -> int:
             try:
                 figures = cell.run(options.cancels)
             except Exception as error:
-                wrong += 1
+                failed += 1
                 figures = cell.stats
                 notes = "; ".join(getattr(error, "__notes__", []))
                 print(f"WRONG: {cell}: {error!r} {notes}", file=sys.stderr)
             finally:
                 redbolt.close()
-            where = engine_kind, loop_kind, path
-            sums[where] = sums.get(where, CancelStats()) + figures
-            print(row((operation, lock_type, *where), figures), flush=True)
-    print("", HEAD, RULE, sep="\n")
-    for where, figures in sums.items():
-        print(row(("all", "all", *where), figures))
+            group = engine_kind, loop_kind, path
+            sums[group] = sums.get(group, CancelStats()) + figures
+            print(row((operation, lock_type, *group), figures), flush=True)
+    print("", HEADER, SEPARATOR, sep="\n")
+    for group, figures in sums.items():
+        print(row(("all", "all", *group), figures))
     print(row(("all", "all", "all", "all", "all"), sum(sums.values(), CancelStats())))
-    took = time.monotonic() - started
-    print(f"\n{took:.0f} s; {wrong} cells went wrong, {skipped} were left out for want of time")
-    return 1 if wrong or skipped else 0
+    elapsed = time.monotonic() - started
+    print(f"\n{elapsed:.0f} s; {failed} cells went wrong, {skipped} were left out for want of time")
+    return 1 if failed or skipped else 0
 
 
 if __name__ == "__main__":

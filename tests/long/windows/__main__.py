@@ -23,13 +23,13 @@ FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3
 
 
 def run(*command: str | Path) -> None:
-    # Through a pipe: under Wine, Python does not start with every kind of standard stream.
-    done = subprocess.run(
+    # Use a pipe: under Wine, Python fails to start with some kinds of standard stream.
+    result = subprocess.run(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=600
     )
-    if done.returncode or "pytest" in command[:4]:
-        sys.stdout.buffer.write(done.stdout)
-    done.check_returncode()
+    if result.returncode or "pytest" in command[:4]:
+        sys.stdout.buffer.write(result.stdout)
+    result.check_returncode()
 
 
 def main() -> None:

@@ -1,4 +1,5 @@
-"""A pytest plugin for the suites of others: it says what came of each test, and sets up what they expect.
+"""A pytest plugin for other libraries' test suites. Records each outcome, and provides the setup
+they expect.
 
 The runner loads it by name and reads the report from the file that ``REDBOLT_PEER_REPORT`` names.
 """
@@ -29,8 +30,8 @@ def url() -> str:
 
 
 @pytest.fixture(autouse=True)
-def _our_clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where a test replaces the clock of redis-py's lock, ours gets the same."""
+def _share_fake_clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If a test replaces the clock of redis-py's lock, give redbolt's lock the same fake clock."""
     if "fake_lock_time" in request.fixturenames and sitecustomize.replacements:
         fake = request.getfixturevalue("fake_lock_time")
         if hasattr(fake, "get_running_loop"):
@@ -40,7 +41,7 @@ def _our_clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 
 def pytest_collection_finish() -> None:
-    """Replace what the tests, and the library with them, have imported since Python started."""
+    """Replace the lock classes that the tests and their library have imported since Python started."""
     sitecustomize.substitute()
 
 
@@ -74,7 +75,7 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
 
 
 def pytest_sessionfinish() -> None:
-    """Write down what was seen."""
+    """Write the report for the runner."""
     library = import_module(os.environ["REDBOLT_PEER_LIBRARY"])
     report = {
         "outcomes": outcomes,

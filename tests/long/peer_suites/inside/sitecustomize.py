@@ -1,7 +1,7 @@
-"""Puts classes of ours in the place of redis-py's and valkey-py's locks, in every process of a suite.
+"""Replaces the lock classes of redis-py and valkey-py with redbolt's, in every process of a suite.
 
-Python imports this module when it starts. `REDBOLT_PEER_CLASS` names the module whose locks are to be used,
-and for each lock that is made `REDBOLT_PEER_COUNTS` gets a line that says whose it is.
+Python imports this module when it starts. `REDBOLT_PEER_CLASS` names the module whose locks are used. For
+each new lock, the file `REDBOLT_PEER_COUNTS` gets a line that says which library it is from.
 """
 
 from __future__ import annotations
@@ -12,47 +12,47 @@ from functools import wraps
 from importlib import import_module
 from typing import Any
 
-OURS = {
+REDBOLT_CLASSES = {
     "redbolt.compat.redis_py": ("redbolt.compat.redis_py.Lock", "redbolt.compat.redis_py.AsyncLock"),
     "redbolt": ("redbolt.Lock", "redbolt.asyncio.Lock"),
 }
-ORIGINALS = ("redis.lock", "redis.asyncio.lock", "valkey.lock", "valkey.asyncio.lock")
+ORIGINAL_MODULES = ("redis.lock", "redis.asyncio.lock", "valkey.lock", "valkey.asyncio.lock")
 
 
-def _count(whose: str) -> None:
+def _count(label: str) -> None:
     """Write a line; one write for each, since several processes share the file."""
     descriptor = os.open(os.environ["REDBOLT_PEER_COUNTS"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-    os.write(descriptor, f"{whose}\n".encode())
+    os.write(descriptor, f"{label}\n".encode())
     os.close(descriptor)
 
 
-def _count_made(kind: Any, whose: str) -> None:
-    """Count what is made of a class from now on."""
-    init = kind.__init__
+def _count_instances(cls: Any, label: str) -> None:
+    """Count the instances of a class that are created from now on."""
+    init = cls.__init__
 
     @wraps(init)
     def counted(self: Any, *arguments: Any, **options: Any) -> None:
-        _count(whose)
+        _count(label)
         init(self, *arguments, **options)
 
-    kind.__init__ = counted
+    cls.__init__ = counted
 
 
-def _find(path: str) -> Any:
+def _import_attribute(path: str) -> Any:
     module, _, name = path.rpartition(".")
     return getattr(import_module(module), name)
 
 
 def substitute() -> None:
-    """Put our classes in the place of theirs, wherever that has been imported by now. The modules that define
-    the originals keep them: redbolt finds them there.
+    """Replace the lock classes in all modules that have imported them so far. The modules that define the
+    originals keep them, because redbolt looks them up there.
     """
     for name, module in list(sys.modules.items()):
-        if not name.startswith("redbolt.") and name not in ORIGINALS:
+        if not name.startswith("redbolt.") and name not in ORIGINAL_MODULES:
             for attribute, value in list(vars(module).items()):
-                for original, ours in replacements:
+                for original, replacement in replacements:
                     if value is original:
-                        setattr(module, attribute, ours)
+                        setattr(module, attribute, replacement)
 
 
 replacements: list[tuple[Any, Any]] = []
@@ -70,16 +70,19 @@ def _install() -> None:
         return sender
 
     methods._sender_for = counted
-    _find("redbolt.compat.install")()
+    _import_attribute("redbolt.compat.install")()
 
 
 if os.environ.get("REDBOLT_PEER_CLASS") == "install()":
     _install()
 elif "REDBOLT_PEER_CLASS" in os.environ:
-    for path in ORIGINALS:
-        pair = _find(f"{path}.Lock"), _find(OURS[os.environ["REDBOLT_PEER_CLASS"]]["asyncio" in path])
+    for path in ORIGINAL_MODULES:
+        pair = (
+            _import_attribute(f"{path}.Lock"),
+            _import_attribute(REDBOLT_CLASSES[os.environ["REDBOLT_PEER_CLASS"]]["asyncio" in path]),
+        )
         replacements.append(pair)
-    for classes, whose in zip(zip(*replacements, strict=True), ("theirs", "ours"), strict=True):
-        for kind in set(classes):
-            _count_made(kind, whose)
+    for classes, label in zip(zip(*replacements, strict=True), ("theirs", "ours"), strict=True):
+        for cls in set(classes):
+            _count_instances(cls, label)
     substitute()

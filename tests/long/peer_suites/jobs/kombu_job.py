@@ -16,7 +16,7 @@ from redis import Redis
 
 OPTIONS = {"visibility_timeout": 0.2, "unacked_restore_throttle": 1}
 UNACKED_MUTEX = "unacked_mutex"
-LOOK = 0.1
+POLL_INTERVAL = 0.1
 """Seconds for which a consumer waits before it looks for messages to be restored."""
 
 
@@ -35,19 +35,17 @@ def consumers(url: str) -> Iterator[tuple[Connection, Connection]]:
 
 
 def receive(connection: Connection) -> Any:
-    """Wait for a message as a worker does, in short looks."""
+    """Wait for a message as a worker does, by polling."""
     queue = connection.SimpleQueue("jobs")
     deadline = monotonic() + 20
     while True:
         try:
-            return queue.get(timeout=LOOK)
+            return queue.get(timeout=POLL_INTERVAL)
         except Empty:
             assert monotonic() < deadline
 
 
-def test_a_message_that_was_not_acknowledged_comes_again(
-    consumers: tuple[Connection, Connection], url: str
-) -> None:
+def test_unacknowledged_message_is_redelivered(consumers: tuple[Connection, Connection], url: str) -> None:
     message = receive(consumers[1])
     assert message.payload == "resize"
     message.ack()
@@ -55,7 +53,7 @@ def test_a_message_that_was_not_acknowledged_comes_again(
     assert not client.exists("unacked", "jobs", UNACKED_MUTEX)
 
 
-def test_nothing_is_restored_while_another_consumer_does_it(
+def test_no_message_is_restored_while_another_consumer_holds_the_mutex(
     consumers: tuple[Connection, Connection], url: str
 ) -> None:
     queue = consumers[1].SimpleQueue("jobs")
@@ -66,12 +64,12 @@ def test_nothing_is_restored_while_another_consumer_does_it(
                 pass
         for _ in range(5):
             with pytest.raises(Empty):
-                queue.get(timeout=LOOK)
+                queue.get(timeout=POLL_INTERVAL)
         assert client.hlen("unacked") == 1
     assert receive(consumers[1]).payload == "resize"
 
 
-def test_a_mutex_that_expired_ends_quietly(url: str) -> None:
+def test_releasing_an_expired_mutex_does_not_raise(url: str) -> None:
     client = Redis.from_url(url)
     with Mutex(client, "mutex", 60):
         client.delete("mutex")

@@ -23,7 +23,7 @@ Start = Callable[[], tuple[Service, Future]]
 
 @pytest.fixture
 def start(url: str) -> Iterator[Start]:
-    """Starts a beat of its own, in a thread; all of them end with the test."""
+    """A function that starts a beat service in a thread. All services stop with the test."""
     Redis.from_url(url).flushall()
     with ThreadPoolExecutor() as threads, ExitStack() as services:
 
@@ -39,10 +39,10 @@ def start(url: str) -> Iterator[Start]:
         yield start
 
 
-def wait_for(true: Callable[[], object], running: Future) -> None:
-    """Wait until something is true; raises what has ended a beat before."""
+def wait_for(condition: Callable[[], object], running: Future) -> None:
+    """Wait until the condition is true. Raises the beat service's error if it fails first."""
     deadline = monotonic() + 20
-    while not true():
+    while not condition():
         if running.done():
             running.result()
         assert monotonic() < deadline
@@ -53,7 +53,7 @@ def test_due_tasks_are_sent_while_the_lock_is_extended(start: Start, url: str) -
     client = Redis.from_url(url)
     service, running = start()
     wait_for(lambda: client.llen("celery") >= 5, running)
-    # Each tick extends the lock, to its full life and not by it.
+    # Each tick resets the lock's TTL to the full timeout, instead of adding to it.
     assert LOCK_TIMEOUT / 2 < client.ttl(LOCK) <= LOCK_TIMEOUT
     service.stop(wait=True)
     running.result(20)

@@ -1,4 +1,4 @@
-"""taskiq-redis: a worker claims what another one left pending, under a lock that a pipeline made."""
+"""taskiq-redis: a worker claims another worker's pending messages, under a lock that a pipeline created."""
 
 # mypy: disable-error-code="import-not-found, import-untyped"
 
@@ -15,7 +15,7 @@ def message(text: str) -> BrokerMessage:
     return BrokerMessage(task_id=text, task_name="greet", message=text.encode(), labels={})
 
 
-async def test_a_worker_claims_what_another_one_left_pending(url: str) -> None:
+async def test_worker_claims_the_pending_message_of_another_worker(url: str) -> None:
     settings = {"idle_timeout": 1, "unacknowledged_lock_timeout": 10, "xread_count": 1}
     workers = [RedisStreamBroker(url, consumer_name=name, **settings) for name in ("first", "second")]
     for worker in workers:

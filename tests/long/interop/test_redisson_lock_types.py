@@ -1,4 +1,4 @@
-"""Each type of lock beside the same type of Redisson for Java, on one server."""
+"""Each lock type interoperates with the same type of Redisson for Java, on one server."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.peers import Call
 from tests.support.redisson import JavaPeer, JavaRedisson
 from tests.support.timing_checks import timing_check
 
-WAKE = 0.05 * SLACK
+MAX_WAKE_LATENCY = 0.05 * SLACK
 """Seconds from the end of a release on one side to the end of the acquire on the other one."""
 QUEUE = "redisson_lock_queue:{name}"
 
@@ -25,18 +25,20 @@ QUEUE = "redisson_lock_queue:{name}"
 def ours(
     request: pytest.FixtureRequest, java_peer: JavaPeer, engine_kind: str, valkey: LocalNode
 ) -> Iterator[Actors]:
-    """Our locks, for threads and for tasks."""
-    made = Actors(request.param, engine_kind, valkey)
-    yield made
-    made.close()
+    """The redbolt callers, as threads and as tasks."""
+    actors = Actors(request.param, engine_kind, valkey)
+    yield actors
+    actors.close()
 
 
-def fastest(hand_over: Callable[[], float]) -> float:
-    """The shortest of some delays, since the machine may be busy."""
-    return min(hand_over() for _ in range(4))
+def min_latency(measure: Callable[[], float]) -> float:
+    """Return the lowest of several measured latencies, since the machine may be busy."""
+    return min(measure() for _ in range(4))
 
 
-def test_readers_of_both_languages_exclude_writers_of_both(ours: Actors, java: JavaRedisson) -> None:
+def test_read_and_write_locks_exclude_each_other_across_redbolt_and_redisson(
+    ours: Actors, java: JavaRedisson
+) -> None:
     lock, one, two = ours.lock("ReadWriteLock"), ours.new(), ours.new()
     read, write = java.lock("name", "1", "read"), java.lock("name", "2", "write")
     one.do(lock.read.acquire)
@@ -61,8 +63,8 @@ def test_readers_of_both_languages_exclude_writers_of_both(ours: Actors, java: J
     ours.free()
 
 
-def test_a_reader_of_redisson_that_leaves_keeps_ours_in(ours: Actors, java: JavaRedisson) -> None:
-    """It deletes the lock if it finds no lease of another reader."""
+def test_redisson_read_unlock_keeps_the_redbolt_read_lock(ours: Actors, java: JavaRedisson) -> None:
+    """Redisson deletes the lock if it finds no lease of another reader."""
     lock, actor = ours.lock("ReadWriteLock"), ours.new()
     read, write = java.lock("name", "1", "read"), java.lock("name", "2", "write")
     actor.do(lock.read.acquire)
@@ -75,21 +77,21 @@ def test_a_reader_of_redisson_that_leaves_keeps_ours_in(ours: Actors, java: Java
 
 
 @pytest.mark.timing
-def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, java: JavaRedisson) -> None:
+def test_reader_wakes_when_a_writer_of_the_other_library_releases(ours: Actors, java: JavaRedisson) -> None:
     lock, actor = ours.lock("ReadWriteLock", sleep=60), ours.new()
     read, write = java.lock("name", "1", "read"), java.lock("name", "2", "write")
 
-    def they_wake() -> float:
+    def wake_redisson() -> float:
         actor.do(lock.write.acquire)
         waiting = read.start_lock()
         eventually(read.has_sleeper)  # Redisson wakes only readers that sleep already
         actor.do(lock.write.release)
         released = time.monotonic()
-        late = waiting.ended_at(10) - released
+        latency = waiting.ended_at(10) - released
         read.unlock()
-        return late
+        return latency
 
-    def we_wake() -> float:
+    def wake_redbolt() -> float:
         write.lock()
         waiting = (
             actor.start(lambda: (lock.read.acquire(), time.monotonic())) if ours.api == "threads" else None
@@ -104,119 +106,127 @@ def test_a_reader_wakes_when_a_writer_of_the_other_side_releases(ours: Actors, j
     async def acquire() -> tuple[bool, float]:
         return await lock.read.acquire(), time.monotonic()
 
-    theirs_late = fastest(they_wake)
-    ours_late = fastest(we_wake)
+    redisson_latency = min_latency(wake_redisson)
+    redbolt_latency = min_latency(wake_redbolt)
     with timing_check():
-        assert theirs_late < WAKE
-        assert ours_late < WAKE
+        assert redisson_latency < MAX_WAKE_LATENCY
+        assert redbolt_latency < MAX_WAKE_LATENCY
 
 
-def test_a_fair_lock_has_one_order_for_both(ours: Actors, java: JavaRedisson) -> None:
+def test_fair_lock_serves_redbolt_and_redisson_waiters_in_arrival_order(
+    ours: Actors, java: JavaRedisson
+) -> None:
     lock, holder = ours.lock("FairLock"), ours.new()
     holder.do(lock.acquire)
-    everybody = [ours.new() if place % 2 else java.lock("name", str(place), "fair") for place in range(6)]
+    waiters = [
+        ours.new() if position % 2 else java.lock("name", str(position), "fair") for position in range(6)
+    ]
     waiting = []
-    for place, one in enumerate(everybody):
-        waiting.append(one.start(lock.acquire) if place % 2 else one.start_lock())
-        eventually(lambda place=place: ours.ask("LLEN", QUEUE) == place + 1)
+    for position, one in enumerate(waiters):
+        waiting.append(one.start(lock.acquire) if position % 2 else one.start_lock())
+        eventually(lambda position=position: ours.ask("LLEN", QUEUE) == position + 1)
     holder.do(lock.release)
-    for place, one in enumerate(everybody):
-        granted = waiting[place]
+    for position, one in enumerate(waiters):
+        granted = waiting[position]
         granted.result(10)
         assert not any(
-            later.done if isinstance(later, Call) else later.done() for later in waiting[place + 1 :]
+            later.done if isinstance(later, Call) else later.done() for later in waiting[position + 1 :]
         )
-        if place % 2:
+        if position % 2:
             one.do(lock.release)
         else:
             one.unlock()
     eventually(lambda: ours.ask("EXISTS", "name", QUEUE) == 0)
 
 
-def test_a_dead_waiter_of_ours_does_not_stall_theirs(ours: Actors, java: JavaRedisson) -> None:
-    lock, holder, theirs = ours.lock("FairLock", 600), ours.new(), java.lock("name", "1", "fair")
-    places, dead = "redisson_lock_timeout:{name}", "1@host:1"
+def test_dead_redbolt_waiter_does_not_block_a_redisson_fair_lock_waiter(
+    ours: Actors, java: JavaRedisson
+) -> None:
+    lock, holder, java_lock = ours.lock("FairLock", 600), ours.new(), java.lock("name", "1", "fair")
+    timeouts_key, dead = "redisson_lock_timeout:{name}", "1@host:1"
     holder.do(lock.acquire)
     ours.ask("RPUSH", QUEUE, dead)
-    ours.ask("ZADD", places, int(time.time() * 1000) + 60_000, dead)
-    waiting = theirs.start_lock()
-    eventually(theirs.has_sleeper)
-    ours.ask("ZADD", places, int(time.time() * 1000) + 300, dead)
+    ours.ask("ZADD", timeouts_key, int(time.time() * 1000) + 60_000, dead)
+    waiting = java_lock.start_lock()
+    eventually(java_lock.has_sleeper)
+    ours.ask("ZADD", timeouts_key, int(time.time() * 1000) + 300, dead)
     holder.do(lock.release)
     waiting.result(10)
-    theirs.unlock()
+    java_lock.unlock()
 
 
 @pytest.mark.timing
-def test_a_fair_lock_wakes_the_first_one_of_the_other_side(ours: Actors, java: JavaRedisson) -> None:
-    lock, actor, theirs = ours.lock("FairLock", sleep=60), ours.new(), java.lock("name", "1", "fair")
+def test_fair_lock_release_wakes_the_first_waiter_of_the_other_library(
+    ours: Actors, java: JavaRedisson
+) -> None:
+    lock, actor, java_lock = ours.lock("FairLock", sleep=60), ours.new(), java.lock("name", "1", "fair")
 
-    def first_listens() -> bool:
+    def is_first_waiter_subscribed() -> bool:
         return bool(ours.ask("PUBSUB", "CHANNELS", "redisson_lock__channel:{name}:*"))
 
-    def they_wake() -> float:
+    def wake_redisson() -> float:
         actor.do(lock.acquire)
-        waiting = theirs.start_lock()
-        eventually(first_listens)
+        waiting = java_lock.start_lock()
+        eventually(is_first_waiter_subscribed)
         actor.do(lock.release)
         released = time.monotonic()
-        late = waiting.ended_at(10) - released
-        theirs.unlock()
-        return late
+        latency = waiting.ended_at(10) - released
+        java_lock.unlock()
+        return latency
 
-    def we_wake() -> float:
-        theirs.lock()
+    def wake_redbolt() -> float:
+        java_lock.lock()
         waiting = actor.start(lock.acquire)
-        eventually(first_listens)
+        eventually(is_first_waiter_subscribed)
         woken: list[float] = []
         waiting.add_done_callback(lambda _: woken.append(time.monotonic()))
-        unlocking = theirs.start_unlock()
+        unlocking = java_lock.start_unlock()
         assert waiting.result(10 * SLACK)
         actor.do(lock.release)
         return woken[0] - unlocking.ended_at()
 
-    theirs_late = fastest(they_wake)
-    ours_late = fastest(we_wake)
+    redisson_latency = min_latency(wake_redisson)
+    redbolt_latency = min_latency(wake_redbolt)
     with timing_check():
-        assert theirs_late < WAKE
-        assert ours_late < WAKE
+        assert redisson_latency < MAX_WAKE_LATENCY
+        assert redbolt_latency < MAX_WAKE_LATENCY
 
 
 @pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("type", ["fair", "read"])
-def test_what_a_killed_jvm_held_is_free_when_its_lease_ends(
+def test_lock_of_a_killed_jvm_is_free_after_its_lease_expires(
     engine_kind: str, valkey: LocalNode, type: str
 ) -> None:
     lock: Any = redbolt.FairLock(valkey.url, "name", engine=engine_kind)
     if type == "read":
         lock = redbolt.ReadWriteLock(valkey.url, "name", engine=engine_kind).write
     with JavaPeer() as peer:
-        theirs = JavaRedisson(peer, valkey, watchdog_ms=1000).lock("name", type=type)
-        theirs.lock()
-        got = lock.acquire(blocking_timeout=1.5)
-        assert not (got and theirs.is_held())
+        java_lock = JavaRedisson(peer, valkey, watchdog_ms=1000).lock("name", type=type)
+        java_lock.lock()
+        acquired = lock.acquire(blocking_timeout=1.5)
+        assert not (acquired and java_lock.is_held())
         with timing_check():
-            assert not got  # it is renewed
+            assert not acquired  # Redisson renews its lease
         peer.kill()
         with timing_check():
             assert lock.acquire(blocking_timeout=5 * SLACK)
         lock.release()
 
 
-def test_fences_rise_from_one_side_to_the_other(ours: Actors, java: JavaRedisson) -> None:
+def test_fences_increase_across_redbolt_and_redisson(ours: Actors, java: JavaRedisson) -> None:
     lock, actor = ours.lock("FencedLock"), ours.new()
-    theirs, seen = java.lock("name", "1", "fenced"), []
+    java_lock, fences = java.lock("name", "1", "fenced"), []
     for _ in range(2):
-        seen.append(java.call("fenced.lock", type="fenced", name="name", thread="1"))
-        theirs.unlock()
+        fences.append(java.call("fenced.lock", type="fenced", name="name", thread="1"))
+        java_lock.unlock()
         actor.do(lock.acquire)
-        seen.append(actor.do(lambda: lock.fence))
+        fences.append(actor.do(lambda: lock.fence))
         actor.do(lock.release)
-    assert seen == sorted(set(seen))
+    assert fences == sorted(set(fences))
 
 
-def test_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> None:
+def test_semaphore_shares_its_permits_with_redisson(ours: Actors, java: JavaRedisson) -> None:
     sem, one, two = ours.lock("Semaphore", 10, permits=2), ours.new(), ours.new()
     assert java.call("permits.set", name="name", count=2) is True
     permit = java.call("permits.acquire", name="name", lease_ms=60_000)
@@ -228,24 +238,25 @@ def test_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> None:
     eventually(lambda: sem._wait_queue.waiters)
     assert java.call("permits.release", name="name", permit=permit) is True
     assert waiting.result(10 * SLACK)
-    getting = java.start("permits.acquire", name="name", lease_ms=300)
+    acquiring = java.start("permits.acquire", name="name", lease_ms=300)
     one.do(sem.release)
-    assert getting.result(10)
-    assert one.do(lambda: sem.acquire(blocking_timeout=10 * SLACK))  # when theirs has ended
+    assert acquiring.result(10)
+    assert one.do(lambda: sem.acquire(blocking_timeout=10 * SLACK))  # after Redisson's permit expires
     token = one.do(lambda: sem.lease.token).decode()
-    assert java.call("permits.release", name="name", permit=token) is True  # they know our ids
+    # Redisson accepts redbolt's permit IDs.
+    assert java.call("permits.release", name="name", permit=token) is True
     two.do(sem.release)
     assert two.do(sem.available) == 2
 
 
-def test_plain_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> None:
+def test_plain_semaphore_shares_its_permits_with_redisson(ours: Actors, java: JavaRedisson) -> None:
     sem, actor = ours.latch("PlainSemaphore"), ours.new()
     assert java.call("semaphore.set", name="name", count=3) is True
     assert actor.do(lambda: sem.acquire(2))
     assert java.call("semaphore.try_acquire", name="name", count=2) is False
-    getting = java.start("semaphore.acquire", name="name", count=3)
+    acquiring = java.start("semaphore.acquire", name="name", count=3)
     actor.do(lambda: sem.release(2))
-    getting.result(10)
+    acquiring.result(10)
     waiting = actor.start(sem.acquire)
     eventually(lambda: sem._lock._wait_queue.waiters)
     java.call("semaphore.release", name="name", count=3)
@@ -253,7 +264,7 @@ def test_plain_permits_are_counted_across(ours: Actors, java: JavaRedisson) -> N
     assert java.call("semaphore.available", name="name") == 2
 
 
-def test_both_count_a_latch_down_and_wait_for_it(ours: Actors, java: JavaRedisson) -> None:
+def test_latch_is_counted_down_and_awaited_by_redbolt_and_redisson(ours: Actors, java: JavaRedisson) -> None:
     latch, one, two = ours.latch(), ours.new(), ours.new()
     assert one.do(lambda: latch.set_count(3))
     assert java.call("latch.set", name="name", count=5) is False
@@ -272,22 +283,22 @@ def test_both_count_a_latch_down_and_wait_for_it(ours: Actors, java: JavaRedisso
 
 
 @pytest.mark.parametrize("api", ["threads", "tasks"])
-def test_it_wakes_when_we_release_in_a_cluster(
+def test_redisson_waiter_wakes_when_redbolt_releases_in_a_cluster(
     engine_kind: str, api: str, java_redisson: Callable[..., JavaRedisson]
 ) -> None:
     with LocalCluster(replicas=0) as cluster:
         ours = Actors(api, engine_kind, cluster)  # type: ignore[arg-type]
         lock, sem, actor = ours.lock("ReentrantLock", 60), ours.latch("PlainSemaphore"), ours.new()
         java = java_redisson(f"cluster://{cluster[0].host}:{cluster[0].port}")
-        theirs = java.lock("name")
+        java_lock = java.lock("name")
         actor.do(lock.acquire)
-        waiting = theirs.start_lock()
-        eventually(theirs.has_sleeper)
+        waiting = java_lock.start_lock()
+        eventually(java_lock.has_sleeper)
         actor.do(lock.release)
         waiting.result(10)
-        theirs.unlock()
-        getting = java.start("semaphore.acquire", name="name")
-        eventually(theirs.has_sleeper)
+        java_lock.unlock()
+        acquiring = java.start("semaphore.acquire", name="name")
+        eventually(java_lock.has_sleeper)
         actor.do(sem.release)
-        getting.result(10)
+        acquiring.result(10)
         ours.close()

@@ -11,7 +11,7 @@ from pathlib import Path
 import yaml
 
 import redbolt
-from tests.long.release.tools import ROOT, Failure, run
+from tests.long.release.tools import ROOT, ReleaseCheckError, run
 
 TAG = f"v{redbolt.__version__}"
 NOT_INHERITED = ("MAKEFLAGS", "MAKELEVEL", "PYTHON", "PYTHONPATH", "VENV", "VIRTUAL_ENV")
@@ -21,7 +21,7 @@ def jobs_of(workflow: str) -> dict[str, dict]:
     return yaml.safe_load((ROOT / ".github" / "workflows" / f"{workflow}.yml").read_text())["jobs"]
 
 
-class Rehearsal:
+class WorkflowDryRun:
     """One run of a workflow in ``folder``. The ``overrides`` replace environment variables of its steps."""
 
     def __init__(self, repository: Path, folder: Path, **overrides: str) -> None:
@@ -38,7 +38,7 @@ class Rehearsal:
             action = step.get("uses", "").partition("@")[0]
             print(f"== {name}: {action or step['run']}", flush=True)
             if action:
-                self._imitate(action, step.get("with", {}), workspace)
+                self._emulate_action(action, step.get("with", {}), workspace)
             else:
                 self._run_script(step["run"], job.get("env", {}) | step.get("env", {}), workspace)
         return workspace
@@ -49,9 +49,9 @@ class Rehearsal:
         env["GITHUB_REF_NAME"] = TAG
         env |= variables | self.overrides
         if status := subprocess.call(["bash", "-e", "-c", script], cwd=workspace, env=env):
-            raise Failure(f"this step ended with status {status}: {script}")
+            raise ReleaseCheckError(f"this step ended with status {status}: {script}")
 
-    def _imitate(self, action: str, inputs: dict, workspace: Path) -> None:
+    def _emulate_action(self, action: str, inputs: dict, workspace: Path) -> None:
         match action:
             case "actions/checkout":
                 self._check_out(inputs.get("fetch-depth", 1), workspace)
@@ -62,7 +62,7 @@ class Rehearsal:
             case "actions/download-artifact":
                 shutil.copytree(self.artifacts / inputs["name"], workspace / inputs["path"])
             case _:
-                raise Failure(f"{action} cannot run here: add an imitation of it to {__file__}")
+                raise ReleaseCheckError(f"{action} cannot run here: add an imitation of it to {__file__}")
 
     def _check_out(self, depth: int, workspace: Path) -> None:
         limit = [f"--depth={depth}"] if depth else []
@@ -77,6 +77,6 @@ class Rehearsal:
         for pattern in patterns:
             files = list(workspace.glob(pattern))
             if not files:
-                raise Failure(f"no file matches {pattern}, which the artifact {name} needs")
+                raise ReleaseCheckError(f"no file matches {pattern}, which the artifact {name} needs")
             for file in files:
                 shutil.copy(file, artifact)

@@ -1,4 +1,4 @@
-"""The processes that record a history, and what they tell at the end."""
+"""Starts the worker processes of a history, and collects their output."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from typing import Any
 from tests.long.history.claims import Claim, Event, claims
 from tests.support.clients import SLACK
 
-__all__ = ["outcome_of", "output_of", "start_worker"]
+__all__ = ["collect_claims", "read_worker_output", "start_worker"]
 
 
-def start_worker(stack: ExitStack, settings: dict[str, Any], module: str = "worker") -> subprocess.Popen[str]:
+def start_worker(
+    stack: ExitStack, settings: dict[str, Any], module: str = "lock_worker"
+) -> subprocess.Popen[str]:
     """Start a process that acquires and releases locks. It is killed with the stack."""
     argv = [sys.executable, "-m", f"tests.long.history.{module}", json.dumps(settings)]
     worker = subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -24,7 +26,7 @@ def start_worker(stack: ExitStack, settings: dict[str, Any], module: str = "work
     return worker
 
 
-def output_of(worker: subprocess.Popen[str]) -> Any:
+def read_worker_output(worker: subprocess.Popen[str]) -> Any:
     """Wait for a worker, and return the JSON value that it has printed."""
     output, errors = worker.communicate(timeout=60 * SLACK)
     if worker.returncode or errors:
@@ -32,12 +34,14 @@ def output_of(worker: subprocess.Popen[str]) -> Any:
     return json.loads(output)
 
 
-def outcome_of(workers: Iterable[subprocess.Popen[str]], seen: Counter[str], wrong: list[str]) -> list[Claim]:
-    """Wait for the workers. Return their claims, and add what they have seen and found wrong."""
-    claimed: list[Claim] = []
+def collect_claims(
+    workers: Iterable[subprocess.Popen[str]], event_counts: Counter[str], violations: list[str]
+) -> list[Claim]:
+    """Wait for the workers. Return their claims, and add their events and violations to the arguments."""
+    all_claims: list[Claim] = []
     for worker in workers:
-        told = output_of(worker)
-        claimed += claims(Event(*event) for event in told["events"])
-        seen += Counter(told["seen"])
-        wrong += told["wrong"]
-    return claimed
+        output = read_worker_output(worker)
+        all_claims += claims(Event(*event) for event in output["events"])
+        event_counts += Counter(output["event_counts"])
+        violations += output["violations"]
+    return all_claims

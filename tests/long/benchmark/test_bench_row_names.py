@@ -14,7 +14,7 @@ from tests.long.benchmark.helpers import bench
         ("workers --rows workers,.0.5.ms.away:.Lock$", ["2-workers-0.5-ms-away"]),
     ],
 )
-def test_former_row_name_matches(options, ids):
+def test_rows_filter_accepts_row_names_of_earlier_releases(options, ids):
     results = json.loads(bench(f"{options} --seconds 0.05 --json -").stdout)
 
     assert [scenario["id"] for scenario in results["scenarios"]] == ids

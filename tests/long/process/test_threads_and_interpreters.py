@@ -13,10 +13,10 @@ from tests.support.clients import assert_servers_empty, eventually, raw
 from tests.support.programs import finish, program
 from tests.support.programs.lock_factories import lock_on
 
-# ---- threads at work ----
+# ---- concurrent threads ----
 
 
-def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
+def test_threads_on_separate_keys_do_not_interfere(engine_kind: str, urls: list[str]) -> None:
     """The threads do not delay each other, and no thread gets the reply to another one's command."""
 
     def work(number: int) -> int:
@@ -36,7 +36,7 @@ def test_eight_threads_on_eight_keys(engine_kind: str, urls: list[str]) -> None:
 
 
 @pytest.mark.parametrize("objects", ["one each", "one for all", "one for all, with one lease"])
-def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: str) -> None:
+def test_threads_on_one_key_lose_no_update(engine_kind: str, urls: list[str], objects: str) -> None:
     """A counter that only the lock protects loses no update."""
     number = 0
     shared = lock_on(urls, engine_kind, timeout=3, sleep=0.001, thread_local="one lease" not in objects)
@@ -61,23 +61,25 @@ def test_eight_threads_on_one_key(engine_kind: str, urls: list[str], objects: st
 @pytest.mark.slow
 @pytest.mark.parametrize("isolated", [True, False], ids=["isolated", "not isolated"])
 @pytest.mark.parametrize("first", ["main", "another"])
-def test_a_sub_interpreter(valkeys: LocalNodes, first: str, isolated: bool) -> None:
+def test_sub_interpreter_uses_the_pure_engine_and_refuses_renewal(
+    valkeys: LocalNodes, first: str, isolated: bool
+) -> None:
     """A sub-interpreter has the pure engine without a watchdog. The main interpreter has the native engine,
     whether it imports redbolt first or last.
     """
     urls = [node.url for node in valkeys]
     with program("interpreters", "several", urls=urls, first=first, isolated=isolated) as process:
         *_, last = finish(process).splitlines()
-    found = json.loads(last)
-    assert found.pop(0 if first == "main" else -1) == {"main": "native"}
-    assert len(found) == 2
-    for one in found:
-        name, reason = one.pop("engine")
+    reports = json.loads(last)
+    assert reports.pop(0 if first == "main" else -1) == {"main": "native"}
+    assert len(reports) == 2
+    for report in reports:
+        name, reason = report.pop("engine")
         assert name == "pure"
         assert "main interpreter" in reason
-        assert "main interpreter" in one.pop("native")
-        assert one.pop("lost") == "it ran out"
-        for what in ("no timeout", "renew", "on_lost"):
-            assert "cannot be renewed or watched in a sub-interpreter" in one.pop(what)
-        assert set(one) == {"Lock", "by name", "RedLock", "ReentrantLock"}
+        assert "main interpreter" in report.pop("native")
+        assert report.pop("lost") == "it ran out"
+        for option in ("no timeout", "renew", "on_lost"):
+            assert "cannot be renewed or watched in a sub-interpreter" in report.pop(option)
+        assert set(report) == {"Lock", "by name", "RedLock", "ReentrantLock"}
     eventually(lambda: [raw(url, "EXISTS", "name", "hash") for url in urls] == [0] * 5, 1)

@@ -1,4 +1,4 @@
-"""Deliberate mistakes of the pure engine on real servers. A history must detect each of them."""
+"""Deliberate bugs (mutants) in the pure engine, for real servers. A history must detect each of them."""
 
 from __future__ import annotations
 
@@ -41,50 +41,56 @@ from tests.simulation.mutants import (
     sent_as,
 )
 
-__all__ = ["MISTAKES", "QUEUE_MISTAKES", "REMOVAL_MISTAKES", "STOCK_MISTAKES", "TURN_MISTAKES"]
+__all__ = [
+    "FAIRNESS_HISTORY_MUTANTS",
+    "HISTORY_MUTANTS",
+    "HOT_LOCK_MUTANTS",
+    "REMOVAL_MUTANTS",
+    "STOCK_MUTANTS",
+]
 
-_TAKE_MINE = b"""
+_ACQUIRE_OR_ACCEPT_OWN_TOKEN = b"""
 if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.status_reply('OK') end
 return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 """
 
 
-def _own_key() -> Iterator[AbstractContextManager[object]]:
+def _reused_token() -> Iterator[AbstractContextManager[object]]:
     """Each thread always uses the same token, and a key that already holds it counts as a grant."""
-    mine = threading.local()
+    local = threading.local()
 
     def token(label: bytes = b"") -> bytes:
-        if not hasattr(mine, "token"):
-            mine.token = uuid.uuid4().hex.encode()
-        return mine.token
+        if not hasattr(local, "token"):
+            local.token = uuid.uuid4().hex.encode()
+        return local.token
 
-    yield from sent_as(ACQUIRE, b"EVAL", _TAKE_MINE, b"1", 0, 1, 2)
+    yield from sent_as(ACQUIRE, b"EVAL", _ACQUIRE_OR_ACCEPT_OWN_TOKEN, b"1", 0, 1, 2)
     for module in (engine, loop_connections):
         yield mock.patch.object(module, "fresh_token", token)
     for module in (leases, steps):  # tokens with a label
         yield mock.patch.object(module, "new_token", token)
 
 
-def _changed(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """Send the script of a command with this change."""
-    name, body, *words = command.variants[-1]
+def _patch_script(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """Replace ``old`` with ``new`` in the script of a command."""
+    name, body, *arguments = command.variants[-1]
     assert isinstance(body, bytes)
     assert old in body, old
-    yield from sent_as(command, name, body.replace(old, new), *words)
+    yield from sent_as(command, name, body.replace(old, new), *arguments)
 
 
 def _unconfirmed_hand_off() -> Iterator[AbstractContextManager[object]]:
     """The next waiter enters although the key is gone or somebody else's."""
-    yield from _changed(HAND_OFF, b"return 0", b"return 1")
+    yield from _patch_script(HAND_OFF, b"return 0", b"return 1")
 
 
 def _unchecked_member() -> Iterator[AbstractContextManager[object]]:
     """A MultiLock takes all its keys if the first one is free."""
-    yield from _changed(MULTI_ACQUIRE, b"unpack(KEYS)", b"KEYS[1]")
+    yield from _patch_script(MULTI_ACQUIRE, b"unpack(KEYS)", b"KEYS[1]")
 
 
 def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
-    """A fence counter goes on from its value in the snapshot."""
+    """A fence counter continues from its value in the snapshot, and ignores the clock."""
     with mock.patch.object(fence, "_ADVANCE_SCRIPT", b"return 1"):
         commands = fence._build_template((b"PERSIST", fence._KEY_PLACEHOLDER))
     for name in "_EXPIRING_TEMPLATE", "_PERSISTENT_TEMPLATE":
@@ -93,7 +99,7 @@ def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
 
 def _short_lease() -> Iterator[AbstractContextManager[object]]:
     """A waiter enters with a lease that is as short as its reservation."""
-    yield from _changed(HAND_OFF, b"ARGV[3])", b"600)")
+    yield from _patch_script(HAND_OFF, b"ARGV[3])", b"600)")
 
 
 def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
@@ -108,20 +114,20 @@ def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
 
 
 def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
-    """A delete that is answered with an error, such as ``LOADING``, is not repeated."""
+    """A delete that gets an error reply, such as ``LOADING``, is not retried."""
     yield mock.patch.object(connection, "should_retry_delete", return_value=False)
 
 
-def _in_stock(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """As `_changed`, also for the first copy of a fast-path call."""
-    yield from _changed(command, old, new)
+def _patch_stock_script(command: Command, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """Like `_patch_script`, but also patches the first attempt of a fast-path call."""
+    yield from _patch_script(command, old, new)
     for general, fast_path in ((STOCK_TAKE, STOCK_TAKE_FAST_PATH), (STOCK_CONFIRM, STOCK_CONFIRM_FAST_PATH)):
         if command is general:
-            yield from _changed(replace(fast_path, variants=general.variants), old, new)
+            yield from _patch_script(replace(fast_path, variants=general.variants), old, new)
 
 
-def _in_read(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """Send the script of a long read with this change."""
+def _patch_read_script(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
+    """Replace ``old`` with ``new`` in the script of a long read."""
     source_of = reads._source_of
     assert old in source_of(name), old
     changed = source_of(name).replace(old, new)
@@ -129,65 +135,67 @@ def _in_read(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManag
 
 
 def _ignored_receipt() -> Iterator[AbstractContextManager[object]]:
-    """A stock executes each copy of a call."""
+    """A stock ignores receipts, so it executes each retry of a call again."""
     for command in (STOCK_ADD, STOCK_TAKE, STOCK_REFUND):
-        yield from _in_stock(command, b"last == number", b"false")
+        yield from _patch_stock_script(command, b"last == number", b"false")
 
 
-STOCK_MISTAKES = {
+STOCK_MUTANTS = {
     "ignored-receipt": _ignored_receipt,
     # A reservation is confirmed although it has expired.
-    "late-confirm": partial(_in_stock, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
+    "late-confirm": partial(_patch_stock_script, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
     # What a customer has reserved does not count towards the limit.
-    "unlimited-holds": partial(_in_stock, STOCK_TAKE, b"- bought - held", b"- bought"),
+    "unlimited-holds": partial(_patch_stock_script, STOCK_TAKE, b"- bought - held", b"- bought"),
     # On the fast path, a known id is sold again.
-    "fast-path-repeat": partial(_in_stock, STOCK_TAKE, b", 'NX')", b")"),
-    # On the fast path, a sale without an id leaves no receipt for its next copy.
+    "fast-path-repeat": partial(_patch_stock_script, STOCK_TAKE, b", 'NX')", b")"),
+    # On the fast path, a sale without an id leaves no receipt for its retry.
     "fast-path-without-receipt": partial(
-        _in_stock, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
+        _patch_stock_script, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
     ),
     "released-sale": partial(
-        _in_stock, STOCK_CANCEL, b"spares_sales and not is_reserved", b"spares_sales and false"
+        _patch_stock_script, STOCK_CANCEL, b"spares_sales and not is_reserved", b"spares_sales and false"
     ),
     "unlimited-change": partial(
-        _in_stock, STOCK_CHANGE, b"limit and check_limit(", b"false and check_limit("
+        _patch_stock_script, STOCK_CHANGE, b"limit and check_limit(", b"false and check_limit("
     ),
-    "excessive-refund": partial(_in_stock, STOCK_REFUND, b"is_too_much or rest < 0", b"false"),
-    "repeated-refund": partial(_in_stock, STOCK_REFUND, b"if known then", b"if false then"),
-    # A recount takes no notice of what is reserved.
+    "excessive-refund": partial(_patch_stock_script, STOCK_REFUND, b"is_too_much or rest < 0", b"false"),
+    "repeated-refund": partial(_patch_stock_script, STOCK_REFUND, b"if known then", b"if false then"),
+    # `Stock.set` ignores the reserved quantity.
     "set-beside-holds": partial(
-        _in_stock, STOCK_ADD, b"line.count + reserved(", b"line.count + 0 * reserved("
+        _patch_stock_script, STOCK_ADD, b"line.count + reserved(", b"line.count + 0 * reserved("
     ),
-    "kept-limits": partial(_in_stock, STOCK_RESET_LIMITS, b"'unlink'", b"'type'"),
+    "kept-limits": partial(_patch_stock_script, STOCK_RESET_LIMITS, b"'unlink'", b"'type'"),
     "counts-without-expired": partial(
-        _in_read, "stock/read_counts", b"count + expired(", b"count + 0 * expired("
+        _patch_read_script, "stock/read_counts", b"count + expired(", b"count + 0 * expired("
     ),
-    "order-never-expires": partial(_in_read, "stock/read_records", b"'expired'", b"'reserved'"),
+    "order-never-expires": partial(_patch_read_script, "stock/read_records", b"'expired'", b"'reserved'"),
 }
-"""Those that `tests.long.history.stock` detects."""
-_OUTAGE_MISTAKES = {
+"""The mutants that `tests.long.history.stock` detects."""
+_OUTAGE_MUTANTS = {
     "short-lease": _short_lease,
     "error-as-proof": _error_as_proof,
     "forgotten-undo": _forgotten_undo,
 }
-REMOVAL_MISTAKES = {
+REMOVAL_MUTANTS = {
     "unconfirmed-hand-off": _unconfirmed_hand_off,
     "unchecked-member": _unchecked_member,
     "fence-without-clock": _fence_without_clock,
 }
-"""Those that `tests.long.history.removals` detects."""
-QUEUE_MISTAKES = ("blind-quit", *_OUTAGE_MISTAKES)
-"""Those that `tests.long.history.hot_lock` detects. The queue's others need the simulation's exact times."""
-TURN_MISTAKES = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
-"""Those that `tests.long.history.turns` detects."""
+"""The mutants that `tests.long.history.key_removals` detects."""
+HOT_LOCK_MUTANTS = ("blind-quit", *_OUTAGE_MUTANTS)
+"""The mutants that `tests.long.history.hot_lock` detects. The other queue mutants need the simulation's exact
+timing.
+"""
+FAIRNESS_HISTORY_MUTANTS = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
+"""The mutants that `tests.long.history.fairness` detects."""
 
 _SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS, *BLOCKED_LOOP_MUTANTS, *RECOVERY_MUTANTS}
-_ONLY_SIMULATED = _SIMULATED - {*QUEUE_MISTAKES, *TURN_MISTAKES}
+_ONLY_SIMULATED = _SIMULATED - {*HOT_LOCK_MUTANTS, *FAIRNESS_HISTORY_MUTANTS}
 
-MISTAKES = {
+HISTORY_MUTANTS = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
-    **REMOVAL_MISTAKES,
-    **_OUTAGE_MISTAKES,
-    **STOCK_MISTAKES,
-    "own-key": _own_key,
+    **REMOVAL_MUTANTS,
+    **_OUTAGE_MUTANTS,
+    **STOCK_MUTANTS,
+    "own-key": _reused_token,
 }

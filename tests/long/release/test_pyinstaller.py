@@ -17,21 +17,27 @@ async def work():
     return redbolt.engine().name
 print(asyncio.run(redbolt.locked(url, "other", node_timeout=60)(work)()))
 """
-UNUSED = (
+EXCLUDED_MODULES = (
     "numpy",
     "gevent",
     "eventlet",
     "opentelemetry",
     "setuptools",
     "django",
-)  # they slow the build down
+)  # these modules slow down the build
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_packed_program_finds_its_scripts_and_both_engines(tmp_path):
+def test_pyinstaller_bundle_includes_the_lua_scripts_and_both_engines(tmp_path):
     (tmp_path / "app.py").write_text(PROGRAM)
-    pack = [sys.executable, "-m", "PyInstaller", *(f"--exclude-module={name}" for name in UNUSED), "app.py"]
+    pack = [
+        sys.executable,
+        "-m",
+        "PyInstaller",
+        *(f"--exclude-module={name}" for name in EXCLUDED_MODULES),
+        "app.py",
+    ]
     subprocess.run(pack, cwd=tmp_path, env=os.environ | {"PYINSTALLER_CONFIG_DIR": str(tmp_path)}, check=True)
     with LocalNodes() as nodes:
         for engine in ("native", "pure"):

@@ -1,4 +1,4 @@
-"""Stands in for a run of ``python -m bench.manual``.
+"""Fake results of ``python -m bench.manual``.
 
 The overview is a real run, recorded on a busy machine. The other parts have made-up figures.
 """
@@ -32,7 +32,7 @@ ROWS = {
     "sql": {server: dict.fromkeys(manual.SQL_ROW_LABELS) for server in ("PostgreSQL", "MariaDB")},
     "ways": {"ways": {manual.PLAIN_CONNECTION: None, "TLS": None}},
 }
-"""By part and table: the rows, each with its peer."""
+"""The rows to fake, as ``{part: {table: {row: its peer}}}``."""
 
 
 def overview():
@@ -40,13 +40,24 @@ def overview():
 
 
 def row(name, peer):
-    is_unit = name in (manual.PLAIN_LOCK, manual.NATIVE_LOCK, manual.NATIVE_REDLOCK, manual.PLAIN_CONNECTION)
-    figures = {"row": name, "p50_us": 10_100 if is_unit else 77_777, "sales": 77_777, "share": 0.5, "tail": 1}
+    is_reference = name in (
+        manual.PLAIN_LOCK,
+        manual.NATIVE_LOCK,
+        manual.NATIVE_REDLOCK,
+        manual.PLAIN_CONNECTION,
+    )
+    figures = {
+        "row": name,
+        "p50_us": 10_100 if is_reference else 77_777,
+        "sales": 77_777,
+        "share": 0.5,
+        "tail": 1,
+    }
     return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
 
 
 def write_results(folder):
-    """Fill a folder as a finished run does."""
+    """Write the files that a finished run leaves in its results folder."""
     folder.mkdir()
     parts = {
         **dict.fromkeys(manual.OVERVIEWS, overview()),

@@ -1,4 +1,4 @@
-"""One process that calls two stocks, from threads and tasks, and writes down what it is told.
+"""One process that calls two stocks, from threads and tasks, and logs the results.
 
 Some orders belong to one caller. Others are named after the time, so that several processes repeat, change,
 confirm and cancel them at once. This also runs on an earlier release, so it imports little.
@@ -29,24 +29,24 @@ import redbolt.asyncio
 from tests.long.history.stock_calls import (
     ARTICLES,
     DONE,
-    HOT,
+    HOT_ARTICLES,
     LIMIT,
-    LIMITED,
+    LIMITED_PREFIX,
     LOGGED,
     LOGS,
     LONG_TTL,
+    MARKER_PREFIX,
+    MARKER_QUANTITY,
     SHORT_TTLS,
-    TICKET,
-    TICKETS,
     Call,
 )
 
-PAUSE = 0.004  # seconds between the calls of a caller, on average
-IMPATIENT = 0.1  # seconds for which some processes ask for an outcome, so that short faults leave it unknown
-FIRST = {"add": 16, "set": 3, "adjust": 4, "take": 24, "reserve": 40, "reset_limits": 1.5}
-FIRST_READS = {"available": 3, "counts": 6, "reservations": 2}
-"""With which call a caller begins something new, and how often."""
-LATER = {
+MEAN_INTERVAL = 0.004  # seconds between the calls of a caller, on average
+SHORT_TIMEOUT = 0.1  # seconds that some workers wait for an outcome, so that short faults leave it unknown
+FIRST_CALL_WEIGHTS = {"add": 16, "set": 3, "adjust": 4, "take": 24, "reserve": 40, "reset_limits": 1.5}
+READ_WEIGHTS = {"available": 3, "counts": 6, "reservations": 2}
+"""The calls with which a caller starts a new sequence, with their weights."""
+FOLLOW_UP_CALLS = {
     "take": ("take", "cancel", "release", "refund", "refund", "order"),
     "reserve": (
         *("reserve", "confirm", "confirm", "confirm", "extend", "change", "change"),
@@ -56,51 +56,63 @@ LATER = {
 """The calls that may follow the first one of an order."""
 
 
-def _cart(rng: random.Random, least: int = 1, most: int = 3) -> dict[str, int]:
-    articles = ARTICLES if rng.random() < 0.1 else rng.sample(HOT, rng.randint(1, 2))
-    return {article: rng.randint(least, most) for article in articles}
+def _random_cart(rng: random.Random, minimum: int = 1, maximum: int = 3) -> dict[str, int]:
+    articles = ARTICLES if rng.random() < 0.1 else rng.sample(HOT_ARTICLES, rng.randint(1, 2))
+    return {article: rng.randint(minimum, maximum) for article in articles}
 
 
-def _ttl(rng: random.Random) -> float:
+def _random_ttl(rng: random.Random) -> float:
     return LONG_TTL if rng.random() < 0.35 else rng.choice(SHORT_TTLS)
 
 
 def _first_call(rng: random.Random, name: str, is_shared: bool) -> Call:
     """The first call of an order, a delivery or a recount; or a call that stands alone."""
-    weights = FIRST if is_shared else FIRST | FIRST_READS
+    weights = FIRST_CALL_WEIGHTS if is_shared else FIRST_CALL_WEIGHTS | READ_WEIGHTS
     (event,) = rng.choices(list(weights), list(weights.values()))
     prefix = rng.choice(list(LOGS))
     id = "" if not is_shared and event != "reserve" and rng.random() < 0.4 else name
 
-    if event in FIRST_READS:
-        articles = HOT if event == "counts" else [rng.choice(HOT)]
+    if event in READ_WEIGHTS:
+        articles = HOT_ARTICLES if event == "counts" else [rng.choice(HOT_ARTICLES)]
         return Call(event, cart=dict.fromkeys(articles, 0), prefix=prefix)
     if event == "reset_limits":
         return Call(event)
-    if event == "set":  # only a log tells what a recount of these articles has replaced
-        return Call(event, id, _cart(rng, 0, 40), prefix=LOGGED)
+    if event == "set":  # only a log shows which counts a `set` of these items has replaced
+        return Call(event, id, _random_cart(rng, 0, 40), prefix=LOGGED)
     if event == "adjust":
-        return Call(event, id, _cart(rng, -12, 9), prefix=LOGGED)
+        return Call(event, id, _random_cart(rng, -12, 9), prefix=LOGGED)
     if event == "add":
-        return Call(event, id, {**_cart(rng, most=9), f"{TICKET} {name}": TICKETS}, prefix=prefix)
+        return Call(
+            event,
+            id,
+            {**_random_cart(rng, maximum=9), f"{MARKER_PREFIX} {name}": MARKER_QUANTITY},
+            prefix=prefix,
+        )
 
-    limited = f"{LIMITED} {rng.randrange(20) if is_shared else time.monotonic() // 1:.0f}"
+    limited = f"{LIMITED_PREFIX} {rng.randrange(20) if is_shared else time.monotonic() // 1:.0f}"
     customer = rng.choice((name, limited, limited) if prefix == LOGGED else (limited, "", "", ""))
     if rng.random() < 0.2:
         customer = ""
-    return Call(event, id, _cart(rng), customer, ttl=_ttl(rng) if event == "reserve" else 0, prefix=prefix)
+    return Call(
+        event,
+        id,
+        _random_cart(rng),
+        customer,
+        ttl=_random_ttl(rng) if event == "reserve" else 0,
+        prefix=prefix,
+    )
 
 
-def _later_call(rng: random.Random, first: Call) -> Call:
-    event = rng.choice(LATER.get(first.event, (first.event,)))
+def _follow_up_call(rng: random.Random, first: Call) -> Call:
+    event = rng.choice(FOLLOW_UP_CALLS.get(first.event, (first.event,)))
     if event == first.event:
         return first
 
     call = Call(event, first.id, prefix=first.prefix)
     if event == "extend":
-        call.ttl = _ttl(rng)
+        call.ttl = _random_ttl(rng)
     elif event == "change":
-        call.cart = _cart(rng, most=LIMIT + 1)
+        call.cart = _random_cart(rng, maximum=LIMIT + 1)
     elif event == "refund":
         article = rng.choice(list(first.cart))
         quantity = rng.choice((1, 1, 2))
@@ -110,22 +122,22 @@ def _later_call(rng: random.Random, first: Call) -> Call:
 
 
 def _sale_without_id(rng: random.Random, sale: Call, name: str) -> Iterator[Call]:
-    """Deliver a ticket, and sell it with the cart. A repeat of the delivery must not hide that sale."""
-    ticket = f"{TICKET} {name}"
-    delivery = Call(rng.choice(("add", "set")), name, {ticket: TICKETS}, prefix=sale.prefix)
+    """Deliver a marker item, and sell it with the cart. A retry of the delivery must not hide that sale."""
+    marker = f"{MARKER_PREFIX} {name}"
+    delivery = Call(rng.choice(("add", "set")), name, {marker: MARKER_QUANTITY}, prefix=sale.prefix)
     yield delivery
-    yield replace(sale, cart={**sale.cart, ticket: 1})
+    yield replace(sale, cart={**sale.cart, marker: 1})
     if rng.random() < 0.3:
         yield delivery
 
 
-def _make(stock: Any, call: Call) -> Any:
+def _invoke(stock: Any, call: Call) -> Any:
     """Call the method. For tasks, the result has to be awaited."""
     method = getattr(stock, call.event)
     options: dict[str, Any] = {"ttl": call.ttl} if call.ttl else {}
     if call.customer:
         options["customer"] = call.customer
-        options["limit"] = LIMIT if call.customer.startswith(LIMITED) else None
+        options["limit"] = LIMIT if call.customer.startswith(LIMITED_PREFIX) else None
 
     match call.event:
         case "add" | "set" | "adjust" | "take" | "reserve":
@@ -143,44 +155,50 @@ def _make(stock: Any, call: Call) -> Any:
     return method(call.id, **options)
 
 
-def _as_told(call: Call, answer: Any, began: datetime) -> Any:
-    """An answer, with each order as its id, state and cart. The server has the same clock."""
+def _serialise_result(call: Call, result: Any, started: datetime) -> Any:
+    """Convert a result for the log, with each order as its id, state and cart. The server has the
+    same clock.
+    """
 
-    def told(order: Any) -> list[object]:
-        is_overdue = order.state == "reserved" and order.until < began
+    def serialise(order: Any) -> list[object]:
+        is_overdue = order.state == "reserved" and order.until < started
         return [order.id, "reserved after its end" if is_overdue else order.state, order.cart]
 
     if call.event == "reservations":
-        return [told(order) for order in answer]
-    return told(answer) if call.event == "order" and answer else answer
+        return [serialise(order) for order in result]
+    return serialise(result) if call.event == "order" and result else result
 
 
-class _Clerk:
+class _StockWorker:
     """One process; ``settings`` come from `tests.long.history.stock`."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self.settings = settings
         self.name: str = settings["name"]
-        self.is_impatient = self.name.startswith(("1.", "2."))  # one of each engine; one of the two has tasks
-        self.told = os.open(settings["told"], os.O_WRONLY | os.O_APPEND)
+        # One worker of each engine; one of the two has tasks.
+        self.has_short_timeout = self.name.startswith(("1.", "2."))
+        self.log = os.open(settings["log"], os.O_WRONLY | os.O_APPEND)
 
-    def stocks(self, kind: Callable[..., Any]) -> dict[str, Any]:
+    def stocks(self, stock_class: Callable[..., Any]) -> dict[str, Any]:
         options = {
             "engine": self.settings["engine_kind"],
-            "node_timeout": IMPATIENT if self.is_impatient else None,
+            "node_timeout": SHORT_TIMEOUT if self.has_short_timeout else None,
         }
         return {
-            prefix: kind(self.settings["url"], prefix, log=log, **options) for prefix, log in LOGS.items()
+            prefix: stock_class(self.settings["url"], prefix, log=log, **options)
+            for prefix, log in LOGS.items()
         }
 
     def planned_calls(self, caller: str) -> Iterator[Call]:
         rng = random.Random(f"{self.name} {caller}")
-        for turn in itertools.count():
+        for sequence in itertools.count():
             if Path(self.settings["end"]).exists():
                 return
 
             is_shared = rng.random() < 0.3
-            name = f"shared {time.monotonic() // 0.05:.0f}" if is_shared else f"{self.name}.{caller}.{turn}"
+            name = (
+                f"shared {time.monotonic() // 0.05:.0f}" if is_shared else f"{self.name}.{caller}.{sequence}"
+            )
             first = _first_call(random.Random(name), name, is_shared)
             if first.event == "take" and not first.id:
                 yield from _sale_without_id(rng, first, name)
@@ -188,58 +206,58 @@ class _Clerk:
 
             yield first
             for _ in range(rng.randrange(5) if first.id else 0):
-                later = _later_call(rng, first)
+                later = _follow_up_call(rng, first)
                 yield from [later] * rng.choice((1, 1, 2))
 
     def calls(self, caller: str) -> Iterator[tuple[str, Call]]:
         """The calls of a caller, each with a name."""
-        for turn, call in enumerate(self.planned_calls(caller)):
-            if call.event not in self.settings["left_out"]:
-                yield f"{self.name}.{caller}.{turn}", call
+        for sequence, call in enumerate(self.planned_calls(caller)):
+            if call.event not in self.settings["excluded_calls"]:
+                yield f"{self.name}.{caller}.{sequence}", call
 
     @contextmanager
-    def calling(self, name: str, call: Call) -> Iterator[list[object]]:
-        """Write down the call in this block before it is made, and then its outcome."""
+    def logged_call(self, name: str, call: Call) -> Iterator[list[object]]:
+        """Log the call that this block makes before it starts, and its outcome afterwards."""
 
-        def write(*told: object) -> None:
-            os.write(self.told, f"\n{json.dumps([name, *told])}".encode())
+        def write(*fields: object) -> None:
+            os.write(self.log, f"\n{json.dumps([name, *fields])}".encode())
 
-        answers: list[object] = []
-        began = datetime.now(UTC)
+        results: list[object] = []
+        started = datetime.now(UTC)
         write(call.event, call.id, call.cart, call.customer, call.refund, call.ttl, call.prefix)
         try:
-            yield answers
+            yield results
         except asyncio.CancelledError:
             write("cancelled", None)
         except redbolt.LockError as error:
             write(type(error).__name__, getattr(error, "state", None))
         else:
-            write(DONE, _as_told(call, answers[0], began))
+            write(DONE, _serialise_result(call, results[0], started))
 
     def work(self, caller: str) -> None:
         stocks = self.stocks(redbolt.Stock)
         for name, call in self.calls(caller):
-            with self.calling(name, call) as answers:
-                answers.append(_make(stocks[call.prefix], call))
-            time.sleep(random.uniform(0, 2 * PAUSE))
+            with self.logged_call(name, call) as results:
+                results.append(_invoke(stocks[call.prefix], call))
+            time.sleep(random.uniform(0, 2 * MEAN_INTERVAL))
 
     async def work_in_task(self, caller: str) -> None:
         stocks = self.stocks(redbolt.asyncio.Stock)
         loop = asyncio.get_running_loop()
         for name, call in self.calls(caller):
-            with self.calling(name, call) as answers:
-                making = asyncio.create_task(_make(stocks[call.prefix], call))
+            with self.logged_call(name, call) as results:
+                task = asyncio.create_task(_invoke(stocks[call.prefix], call))
                 if random.random() < 0.2:
-                    loop.call_later(random.choice((0, 0.001, 0.01, 0.1)) * random.random(), making.cancel)
-                answers.append(await making)
-            await asyncio.sleep(random.uniform(0, 2 * PAUSE))
+                    loop.call_later(random.choice((0, 0.001, 0.01, 0.1)) * random.random(), task.cancel)
+                results.append(await task)
+            await asyncio.sleep(random.uniform(0, 2 * MEAN_INTERVAL))
 
     async def run_tasks(self) -> None:
-        await asyncio.gather(*[self.work_in_task(f"task.{at}") for at in range(self.settings["tasks"])])
+        await asyncio.gather(*[self.work_in_task(f"task.{index}") for index in range(self.settings["tasks"])])
         await redbolt.asyncio.close()
 
     def run(self) -> None:
-        callers = [f"thread.{at}" for at in range(self.settings["threads"])]
+        callers = [f"thread.{index}" for index in range(self.settings["threads"])]
         threads = [threading.Thread(target=self.work, args=(caller,)) for caller in callers]
         for thread in threads:
             thread.start()
@@ -254,17 +272,18 @@ def main() -> None:
     settings = json.loads(sys.argv[1])
     is_old = "/build/releases/" in redbolt.__file__
     assert is_old == settings["is_old"], f"the wrong release: {redbolt.__file__}"
-    clerk = _Clerk(settings)
+    worker = _StockWorker(settings)
 
     with ExitStack() as stack:
-        if clerk.is_impatient:
+        if worker.has_short_timeout:
             module = "script_calls" if hasattr(redbolt.Stock, "refund") else "script_base"
-            stack.enter_context(mock.patch(f"redbolt._lock.{module}._RESOLVE_NS", int(IMPATIENT * 1e9)))
-        if settings["mistake"]:
-            mistakes = importlib.import_module("tests.long.history.mistakes")  # an earlier release cannot
-            for patch in mistakes.STOCK_MISTAKES[settings["mistake"]]():
+            stack.enter_context(mock.patch(f"redbolt._lock.{module}._RESOLVE_NS", int(SHORT_TIMEOUT * 1e9)))
+        if settings["mutant"]:
+            # An earlier release cannot import this module.
+            mutants = importlib.import_module("tests.long.history.mutants")
+            for patch in mutants.STOCK_MUTANTS[settings["mutant"]]():
                 stack.enter_context(patch)
-        clerk.run()
+        worker.run()
 
 
 if __name__ == "__main__":

@@ -26,8 +26,8 @@ from tests.support.docs import ROOT
 pytestmark = [pytest.mark.slow, pytest.mark.optional]
 BUYERS = 200
 EARLY_BUYERS, SALES_BEFORE_FAULT = 30, 10  # the other buyers arrive during the fault
-NO_SALE = {409, 410, 429, 503}
-WAIT = 8 * SLACK  # replaces the recipes' two seconds, which a busy test machine can use up
+NO_SALE_STATUSES = {409, 410, 429, 503}
+BLOCKING_TIMEOUT = 8 * SLACK  # replaces the recipes' two seconds, which a busy test machine can use up
 SCHEMA = (
     "DROP TABLE IF EXISTS items, orders",
     f"CREATE TABLE items AS SELECT 'chair' AS sku, {STOCK} AS available",
@@ -55,27 +55,27 @@ def serving(shop, folder, environment):
             server.terminate()
 
 
-async def send(port, request, body="", headers="", patience=None):
-    """Return the status and the whole reply. The status is None if the buyer has run out of ``patience``."""
+async def send(port, request, body="", headers="", timeout=None):
+    """Return the status and the whole response. The status is None if the request has timed out."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with closing(writer):
         headers += f"Host: 127.0.0.1\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n"
         writer.write(f"{request} HTTP/1.1\r\nConnection: close\r\n{headers}\r\n{body}".encode())
         try:
-            reply = await asyncio.wait_for(reader.read(), patience)
+            reply = await asyncio.wait_for(reader.read(), timeout)
         except TimeoutError:
             return None, b""
         return int(reply.split()[1]), reply
 
 
-async def buy(port, shop, number, headers="", patience=None):
+async def buy(port, shop, number, headers="", timeout=None):
     headers += f"X-Buyer: {number}\r\nX-User: 1\r\nIdempotency-Key: {number // shop.buyers_per_sale}\r\n"
     request, body = (text.replace("{n}", str(number)) for text in (shop.request, shop.body))
-    return await send(port, request, body, headers, patience)
+    return await send(port, request, body, headers, timeout)
 
 
-async def buy_until_answered(port, shop, number):
-    """Click again for as long as the shop asks for that, and return the last status."""
+async def buy_with_retries(port, shop, number):
+    """Retry for as long as the shop asks for a retry, and return the last status."""
     while True:
         status, reply = await buy(port, shop, number)
         if status != 503 and b"being processed" not in reply:
@@ -83,7 +83,7 @@ async def buy_until_answered(port, shop, number):
         await asyncio.sleep(0.5)  # the time between two clicks
 
 
-async def other_page(port, path="/other"):
+async def get_other_page(port, path="/other"):
     status, _ = await send(port, f"GET {path}")
     assert status == 200
 
@@ -92,12 +92,12 @@ async def impatient_buyers(port, shop, has_deadlines=True):
     """Each buyer clicks once. A tenth of them disconnect, and another tenth have a deadline."""
 
     async def click(number):
-        soon = 0.02 + number / 200
-        headers = f"X-Deadline: {soon}\r\n" if has_deadlines and number % 10 == 3 else ""
-        status, _ = await buy(port, shop, number, headers, soon if number % 10 == 7 else None)
+        deadline = 0.02 + number / 200
+        headers = f"X-Deadline: {deadline}\r\n" if has_deadlines and number % 10 == 3 else ""
+        status, _ = await buy(port, shop, number, headers, deadline if number % 10 == 7 else None)
         return status
 
-    *statuses, _ = await asyncio.gather(*map(click, range(BUYERS)), other_page(port))
+    *statuses, _ = await asyncio.gather(*map(click, range(BUYERS)), get_other_page(port))
     return statuses
 
 
@@ -106,7 +106,7 @@ async def buyers_among_readers(port, shop):
 
     async def read(delay):
         await asyncio.sleep(delay)
-        await other_page(port, "/report" if shop.interface == "asgi" else "/other")
+        await get_other_page(port, "/report" if shop.interface == "asgi" else "/other")
 
     async def click(number):
         await asyncio.sleep(number / 100)
@@ -121,7 +121,7 @@ async def buyers_among_readers(port, shop):
 @contextmanager
 def restart(node):
     node.kill()
-    yield 3  # seconds, which outlast the recipes' wait
+    yield 3  # seconds; longer than the recipes' blocking timeout
     node.start(empty=False)
 
 
@@ -132,11 +132,11 @@ def stall(node):
     node.resume()
 
 
-async def buyers_in_a_fault(port, shop, fault, records):
+async def buyers_during_fault(port, shop, fault, records):
     """The fault begins within a sale. If the sale is one Redis command, it begins between two requests."""
 
     def arrive(numbers):
-        return asyncio.gather(*(buy_until_answered(port, shop, number) for number in numbers))
+        return asyncio.gather(*(buy_with_retries(port, shop, number) for number in numbers))
 
     def is_due():
         return early.done() or int(raw(records, "GET", "sales-until-fault")) <= 0
@@ -159,8 +159,8 @@ def node():
 
 
 @pytest.fixture
-def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
-    """Run a rush, and check that it leaves no lock behind.
+def run_flash_sale(node, valkey, postgresql, tmp_path):  # noqa: F811
+    """Run a flash sale, and check that it leaves no lock behind.
 
     Returns each buyer's last status, and the buyer of each recorded sale.
     """
@@ -171,7 +171,7 @@ def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
     stock = redbolt.Stock(node.url)
     stock.add({"chair": STOCK, "ticket": STOCK})
 
-    def is_free():
+    def are_locks_free():
         keys = [
             key
             for pattern in ("lock:*", ":1:lock:*", "chat:*", "pay:*")
@@ -181,7 +181,7 @@ def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
 
     async def send_buyers(port, shop, buyers):
         async with asyncio.timeout(120):
-            await other_page(port)  # the server has started, but has no connections yet
+            await get_other_page(port)  # the server has started, but has no connections yet
             return await buyers(port, shop)
 
     def reservations(shop):
@@ -201,7 +201,7 @@ def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
         }
         with serving(shop, tmp_path, os.environ | environment) as port:
             statuses = asyncio.run(send_buyers(port, shop, buyers))
-            eventually(is_free, 10, "every lock is free")
+            eventually(are_locks_free, 10, "every lock is free")
 
         if shop.order_id:
             return statuses, reservations(shop)
@@ -211,51 +211,53 @@ def rush(node, valkey, postgresql, tmp_path):  # noqa: F811
     return run
 
 
-def check_answers(shop, statuses, sales):
-    """Nobody has got an error, and those who were told "sold" are those who have bought, once each."""
-    assert set(statuses) <= {200, *NO_SALE, 504, None}, Counter(statuses)
-    told = {number // shop.buyers_per_sale for number, status in enumerate(statuses) if status == 200}
-    untold = {
+def check_responses(shop, statuses, sales):
+    """Check that no buyer got a server error, and that the responses match the sales, with one sale per
+    buyer.
+    """
+    assert set(statuses) <= {200, *NO_SALE_STATUSES, 504, None}, Counter(statuses)
+    confirmed = {number // shop.buyers_per_sale for number, status in enumerate(statuses) if status == 200}
+    unanswered = {
         number // shop.buyers_per_sale for number, status in enumerate(statuses) if status in (504, None)
     }
     bought = {number // shop.buyers_per_sale for number in sales}
     assert len(bought) == len(sales), "somebody has bought twice"
-    assert told <= bought <= told | untold
+    assert confirmed <= bought <= confirmed | unanswered
 
 
-@pytest.mark.parametrize("make_shop", shops.SELLING)
-def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(rush, forced_engine, make_shop):
+@pytest.mark.parametrize("make_shop", shops.ALL_SHOPS)
+def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(run_flash_sale, forced_engine, make_shop):
     # A limiter counts a request that is cancelled while its reply is on the way, but the shop cannot.
     buyers = partial(impatient_buyers, has_deadlines=make_shop is not shops.rate_limit_example)
     shop = make_shop()
 
-    statuses, sales = rush(shop, buyers, WAIT)
+    statuses, sales = run_flash_sale(shop, buyers, BLOCKING_TIMEOUT)
 
-    check_answers(shop, statuses, sales)
+    check_responses(shop, statuses, sales)
     assert len(sales) == STOCK, Counter(statuses)
 
 
 @pytest.mark.parametrize("fault", [restart, stall])
-@pytest.mark.parametrize("make_shop", shops.SELLING_THROUGH_REDIS)
-def test_in_a_fault_exactly_the_stock_is_sold_and_each_buyer_is_told_the_truth(
-    rush, forced_engine, node, valkey, make_shop, fault
+@pytest.mark.parametrize("make_shop", shops.REDIS_SHOPS)
+def test_exactly_the_stock_is_sold_and_responses_match_sales_during_a_fault(
+    run_flash_sale, forced_engine, node, valkey, make_shop, fault
 ):
     shop = make_shop()
 
-    statuses, sales = rush(shop, partial(buyers_in_a_fault, fault=fault(node), records=valkey))
+    statuses, sales = run_flash_sale(shop, partial(buyers_during_fault, fault=fault(node), records=valkey))
 
-    check_answers(shop, statuses, sales)
+    check_responses(shop, statuses, sales)
     assert len(sales) == STOCK, Counter(statuses)
 
 
 @pytest.mark.parametrize("fault", [restart, stall])
-@pytest.mark.parametrize("make_shop", shops.LIMITING)
-def test_in_a_fault_a_rate_limit_holds_and_nobody_gets_a_500(
-    rush, forced_engine, node, valkey, make_shop, fault
+@pytest.mark.parametrize("make_shop", shops.RATE_LIMITED_SHOPS)
+def test_rate_limit_holds_and_no_request_gets_a_500_during_a_fault(
+    run_flash_sale, forced_engine, node, valkey, make_shop, fault
 ):
     shop = make_shop()
 
-    statuses, sales = rush(shop, partial(buyers_in_a_fault, fault=fault(node), records=valkey))
+    statuses, sales = run_flash_sale(shop, partial(buyers_during_fault, fault=fault(node), records=valkey))
 
     # A request whose reply is lost counts too. The example lets requests through unrecorded in an outage.
     assert set(statuses) <= {200, 429}, Counter(statuses)
@@ -263,36 +265,38 @@ def test_in_a_fault_a_rate_limit_holds_and_nobody_gets_a_500(
 
 
 @pytest.mark.parametrize("book", ["atlas", "diary"], ids=["chair last", "chair first"])
-@pytest.mark.parametrize("make_shop", shops.WITH_CARTS)
+@pytest.mark.parametrize("make_shop", shops.CART_SHOPS)
 def test_carts_that_share_a_hot_item_are_all_served_and_buy_exactly_the_stock(
-    rush, forced_engine, make_shop, book
+    run_flash_sale, forced_engine, make_shop, book
 ):
     shop = shops.with_carts(make_shop(), book)
 
-    statuses, sales = rush(shop, buyers_among_readers, wait=25 * SLACK)
+    statuses, sales = run_flash_sale(shop, buyers_among_readers, wait=25 * SLACK)
 
-    check_answers(shop, statuses, sales)
+    check_responses(shop, statuses, sales)
     assert 503 not in statuses, Counter(statuses)
     assert len(sales) == STOCK, Counter(statuses)
 
 
-def test_streams_leave_no_lock_or_permit_behind(rush, forced_engine, node):
-    statuses, _ = rush(shops.locked_stream_example(), impatient_buyers)
+def test_streams_leave_no_lock_or_permit_behind(run_flash_sale, forced_engine, node):
+    statuses, _ = run_flash_sale(shops.locked_stream_example(), impatient_buyers)
     assert {200, 429} <= set(statuses) <= {200, 429, 503, 504, None}
     assert redbolt.Semaphore(node.url, "streams:ann", 2).available() == 2
 
 
 @pytest.mark.parametrize("fault", [restart, stall])
-def test_in_a_fault_streams_get_no_500_and_leave_no_permit_behind(rush, forced_engine, node, valkey, fault):
-    buyers = partial(buyers_in_a_fault, fault=fault(node), records=valkey)
+def test_in_a_fault_streams_get_no_500_and_leave_no_permit_behind(
+    run_flash_sale, forced_engine, node, valkey, fault
+):
+    buyers = partial(buyers_during_fault, fault=fault(node), records=valkey)
 
-    statuses, _ = rush(shops.locked_stream_example(), buyers)
+    statuses, _ = run_flash_sale(shops.locked_stream_example(), buyers)
 
     assert set(statuses) == {200, 429}
     eventually(lambda: redbolt.Semaphore(node.url, "streams:ann", 2).available() == 2)
 
 
-def test_a_commit_in_a_sync_dependency_turns_most_buyers_away(rush):
-    statuses, sales = rush(shops.commit_in_a_dependency(), impatient_buyers)
+def test_commit_in_a_sync_dependency_gives_most_buyers_a_503(run_flash_sale):
+    statuses, sales = run_flash_sale(shops.commit_in_a_dependency(), impatient_buyers)
     assert len(sales) < STOCK
     assert statuses.count(503) > BUYERS / 2

@@ -1,4 +1,4 @@
-"""A program that owes a server an undo when it exits, and prints how many nanoseconds its exit hooks took."""
+"""A program that exits with a pending undo, and prints how many nanoseconds its exit hooks took."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import time
 
 
 def main(url: str, engine_kind: str) -> None:
-    began: list[int] = []
-    atexit.register(lambda: print(time.monotonic_ns() - began[0]))  # before the import, so it runs last
+    started: list[int] = []
+    atexit.register(lambda: print(time.monotonic_ns() - started[0]))  # before the import, so it runs last
     import redbolt
 
     lock = redbolt.Lock(url, "name", 60, engine=engine_kind)
 
     @atexit.register
-    def owe() -> None:
+    def queue_undo() -> None:
         lock._lock_engine.undo(b"name", b"token")
-        began.append(time.monotonic_ns())
+        started.append(time.monotonic_ns())
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, handshake
 from tests.support.timing_checks import timing_check
 
-E = 0.15 * SLACK
+TOLERANCE = 0.15 * SLACK
 
 
 class Address:
@@ -56,7 +56,7 @@ def sentinels(server: str | None, node: LocalNode, tmp_path: Path) -> Iterator[l
         with (tmp_path / "log").open("ab") as log:
             processes.append(subprocess.Popen(argv, stdout=log, stderr=log))
 
-    def answers(address: Address) -> bool:
+    def is_responding(address: Address) -> bool:
         assert all(process.poll() is None for process in processes), (tmp_path / "log").read_text()
         try:
             with Client(address) as client:
@@ -69,7 +69,7 @@ def sentinels(server: str | None, node: LocalNode, tmp_path: Path) -> Iterator[l
         for address in addresses:
             start(address)
         for address in addresses:
-            eventually(partial(answers, address), 10, "the sentinel answers")
+            eventually(partial(is_responding, address), 10, "the sentinel answers")
         yield addresses
     finally:
         for process in processes:
@@ -78,22 +78,24 @@ def sentinels(server: str | None, node: LocalNode, tmp_path: Path) -> Iterator[l
             process.wait(5 * SLACK)
 
 
-def refuses_at_once(urls: list[str], engine_kind: str, *says: str) -> None:
-    """The first call of a lock that would wait forever names a server that cannot serve it, and why."""
-    for verb in (Lock.acquire, Lock.__enter__):
-        many = len(urls) > 1
+def assert_setup_error(urls: list[str], engine_kind: str, *expected_texts: str) -> None:
+    """Check that a blocking acquire fails at once, and names an unusable server and the reason."""
+    for call in (Lock.acquire, Lock.__enter__):
+        is_multi_node = len(urls) > 1
         lock = (
-            RedLock(urls, "name", engine=engine_kind) if many else Lock(urls[0], "name", engine=engine_kind)
+            RedLock(urls, "name", engine=engine_kind)
+            if is_multi_node
+            else Lock(urls[0], "name", engine=engine_kind)
         )
         started = time.monotonic()
         with pytest.raises(SetupError) as caught:
-            verb(lock)
+            call(lock)
         assert time.monotonic() - started < 1 * SLACK
-        told = {node: cause for node, cause in caught.value.causes.items() if says[0] in cause}
-        assert told
-        for node, cause in told.items():
+        causes = {node: cause for node, cause in caught.value.causes.items() if expected_texts[0] in cause}
+        assert causes
+        for node, cause in causes.items():
             assert any(url.endswith(node) for url in urls)
-            for text in (node, *says):
+            for text in (node, *expected_texts):
                 assert text in f"{node}: {cause}"
                 assert text in str(caught.value)
 
@@ -109,7 +111,7 @@ def test_a_server_without_set_options_raises_setup_error(engine_kind: str, count
 
     with ExitStack() as stack:
         old = [stack.enter_context(ScriptedNode(answer=answer)) for _ in range(count)]
-        refuses_at_once([node.url for node in old], engine_kind, "syntax error")
+        assert_setup_error([node.url for node in old], engine_kind, "syntax error")
 
 
 # mike-marcacci/node-redlock 304
@@ -118,7 +120,7 @@ def test_the_port_of_a_sentinel_raises_setup_error(
     engine_kind: str, nodes: LocalNodes, sentinels: list[Address], count: int
 ) -> None:
     urls = [sentinels[0].url, sentinels[1].url, nodes[1].url]
-    refuses_at_once(urls[:count], engine_kind, "unknown command", "SET")
+    assert_setup_error(urls[:count], engine_kind, "unknown command", "SET")
     eventually(lambda: raw(nodes[1], "DBSIZE") == 0, what="nothing is left on the one that could be locked")
 
 
@@ -130,56 +132,60 @@ DATA: dict[str, tuple[str, ...]] = {
 }
 
 
-def dumped(node: LocalNode) -> tuple[Any, int]:
+def dump_with_ttl(node: LocalNode) -> tuple[Any, int]:
     """The value under the key, and its TTL."""
     with redis.Redis.from_url(node.url) as client:
         return client.dump("x"), int(client.pttl("x"))
 
 
 # joanvila/aioredlock 82, mike-marcacci/node-redlock 195
-@pytest.mark.parametrize("found", DATA)
-def test_the_lock_used_the_very_key_of_the_users_data(engine_kind: str, node: LocalNode, found: str) -> None:
-    raw(node, *DATA[found])
-    before = dumped(node)
+@pytest.mark.parametrize("data_type", DATA)
+def test_lock_leaves_existing_data_under_its_key_unchanged(
+    engine_kind: str, node: LocalNode, data_type: str
+) -> None:
+    raw(node, *DATA[data_type])
+    before = dump_with_ttl(node)
     lock = Lock(node.url, "x", 10, engine=engine_kind)
     assert lock.acquire(blocking=False) is False
     lock.blocking_timeout = 0.02
-    named = f"its key holds a {found}" if found != "string" else "its key holds 'data' and never expires"
-    with pytest.raises(LockTimeout, match=named):
+    message = (
+        f"its key holds a {data_type}" if data_type != "string" else "its key holds 'data' and never expires"
+    )
+    with pytest.raises(LockTimeout, match=message):
         with lock:
             pytest.fail("the block ran")
-    for verb in (lock.release, lock.reacquire, lambda: lock.extend(1)):
+    for call in (lock.release, lock.reacquire, lambda: lock.extend(1)):
         with pytest.raises(LockNotOwned):
-            verb()
-    assert dumped(node) == before
+            call()
+    assert dump_with_ttl(node) == before
     eventually(lambda: raw(node, "KEYS", "*") == [b"x"], what="it has left the queue")
     with Lock(node.url, "x", 10, prefix="lock:", engine=engine_kind):
         assert sorted(raw(node, "KEYS", "*")) == [b"lock:x", b"x"]
-        assert dumped(node) == before
+        assert dump_with_ttl(node) == before
     assert raw(node, "KEYS", "*") == [b"x"]
-    assert dumped(node) == before
+    assert dump_with_ttl(node) == before
 
 
 # joanvila/aioredlock 82, mike-marcacci/node-redlock 195
-@pytest.mark.parametrize("found", DATA)
-@pytest.mark.parametrize("verb", [Lock.release, Lock.reacquire, lambda lock: lock.extend(60)])
-def test_data_written_over_a_held_lock_was_deleted_with_it(
-    engine_kind: str, node: LocalNode, found: str, verb: Callable[[Lock], object]
+@pytest.mark.parametrize("data_type", DATA)
+@pytest.mark.parametrize("call", [Lock.release, Lock.reacquire, lambda lock: lock.extend(60)])
+def test_data_written_over_a_held_lock_survives_release_and_extend(
+    engine_kind: str, node: LocalNode, data_type: str, call: Callable[[Lock], object]
 ) -> None:
     lock = Lock(node.url, "x", 10, engine=engine_kind)
     lock.acquire()
     raw(node, "DEL", "x")
-    raw(node, *DATA[found])
-    before = dumped(node)
+    raw(node, *DATA[data_type])
+    before = dump_with_ttl(node)
     with pytest.raises(LockLost):
-        verb(lock)
+        call(lock)
     assert not lock.held
     assert lock.acquire(blocking=False) is False  # deletes that the loss has caused are complete by now
-    assert dumped(node) == before
+    assert dump_with_ttl(node) == before
 
 
 @pytest.fixture
-def theirs(node: LocalNode) -> Iterator[Any]:
+def redis_py_lock(node: LocalNode) -> Iterator[Any]:
     """A held lock of redis-py with the same name."""
     with redis.Redis.from_url(node.url) as client:
         lock = client.lock("name", timeout=60)
@@ -187,42 +193,42 @@ def theirs(node: LocalNode) -> Iterator[Any]:
         yield lock
 
 
-def sets(node: LocalNode) -> int:
+def set_call_count(node: LocalNode) -> int:
     """The number of SET commands that the server has run since CONFIG RESETSTAT."""
     return int(raw(node, "INFO", "commandstats").get("cmdstat_set", {"calls": 0})["calls"])
 
 
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.timing
-@pytest.mark.parametrize("place", ["constructor", "call", "call over constructor"])
-@pytest.mark.usefixtures("theirs")
-def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, place: str) -> None:
-    made = {"constructor": 0.3, "call": None, "call over constructor": 30.0}[place]
-    lock = Lock(node.url, "name", 10, blocking_timeout=made, engine=engine_kind)
+@pytest.mark.parametrize("given_in", ["constructor", "call", "call over constructor"])
+@pytest.mark.usefixtures("redis_py_lock")
+def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, given_in: str) -> None:
+    constructor_value = {"constructor": 0.3, "call": None, "call over constructor": 30.0}[given_in]
+    lock = Lock(node.url, "name", 10, blocking_timeout=constructor_value, engine=engine_kind)
     started = time.monotonic()
-    assert lock.acquire(blocking_timeout=None if place == "constructor" else 0.3) is False
-    took = time.monotonic() - started
-    assert took >= 0.3
+    assert lock.acquire(blocking_timeout=None if given_in == "constructor" else 0.3) is False
+    elapsed = time.monotonic() - started
+    assert elapsed >= 0.3
     with timing_check():
-        assert took < 0.3 + E
-    if place == "constructor":
+        assert elapsed < 0.3 + TOLERANCE
+    if given_in == "constructor":
         with pytest.raises(LockTimeout):
             lock.__enter__()
-        took = time.monotonic() - started
-        assert took >= 0.6
+        elapsed = time.monotonic() - started
+        assert elapsed >= 0.6
         with timing_check():
-            assert took < 0.6 + 2 * E
+            assert elapsed < 0.6 + 2 * TOLERANCE
 
 
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.timing
-@pytest.mark.usefixtures("theirs")
-def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) -> None:
+@pytest.mark.usefixtures("redis_py_lock")
+def test_non_blocking_acquire_returns_immediately(engine_kind: str, node: LocalNode) -> None:
     started = time.monotonic()
     assert Lock(node.url, "name", 10, engine=engine_kind).acquire(blocking=False) is False
     assert Lock(node.url, "name", 10, blocking=False, engine=engine_kind).acquire() is False
     with timing_check():
-        assert time.monotonic() - started < E
+        assert time.monotonic() - started < TOLERANCE
     lock = Lock(node.url, "name", 10, blocking=False, engine=engine_kind)
     assert lock.acquire(blocking=True, blocking_timeout=0.2) is False
     assert time.monotonic() - started >= 0.2
@@ -230,26 +236,26 @@ def test_that_it_must_not_wait_was_ignored(engine_kind: str, node: LocalNode) ->
 
 # redis/redis-py 498, jazzband/django-redis 596
 @pytest.mark.slow
-@pytest.mark.usefixtures("theirs")
+@pytest.mark.usefixtures("redis_py_lock")
 @pytest.mark.timing
-def test_the_pause_between_two_tries_was_ignored(
+def test_sleep_option_sets_the_backoff_between_polling_attempts(
     engine_kind: str, node: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without notifications, ``sleep`` is the longest pause. Each pause is random; here it is always the
-    longest.
+    """Without notifications, ``sleep`` is the maximum backoff. Each backoff is random; this test always picks
+    the maximum.
     """
     monkeypatch.setattr(redbolt.retry, "_random", SimpleNamespace(uniform=lambda low, high: high))
-    tries = {}
-    for made, given in ((0.01, None), (0.15, None), (0.01, 0.15), (0.15, 0.01)):
+    attempts = {}
+    for constructor_value, call_value in ((0.01, None), (0.15, None), (0.01, 0.15), (0.15, 0.01)):
         raw(node, "CONFIG", "RESETSTAT")
-        lock = Lock(node.url, "name", 10, made, engine=engine_kind, waiting="polling")
-        assert lock.acquire(sleep=given, blocking_timeout=0.3) is False
-        tries[made, given] = sets(node)
-    assert tries[0.15, None] <= 4
-    assert tries[0.01, 0.15] <= 4
+        lock = Lock(node.url, "name", 10, constructor_value, engine=engine_kind, waiting="polling")
+        assert lock.acquire(sleep=call_value, blocking_timeout=0.3) is False
+        attempts[constructor_value, call_value] = set_call_count(node)
+    assert attempts[0.15, None] <= 4
+    assert attempts[0.01, 0.15] <= 4
     with timing_check():
-        assert tries[0.01, None] >= 6
-        assert tries[0.15, 0.01] >= 6
+        assert attempts[0.01, None] >= 6
+        assert attempts[0.15, 0.01] >= 6
 
 
 # redis/redis-py 498, jazzband/django-redis 596
@@ -259,7 +265,7 @@ def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> 
         ttl_ms = raw(node, "PTTL", "name")
         assert ttl_ms <= expected_ms
         with timing_check():
-            assert ttl_ms > expected_ms - 1000 * E
+            assert ttl_ms > expected_ms - 1000 * TOLERANCE
 
     lock = Lock(node.url, "name", 3, engine=engine_kind)
     lock.acquire(token="mine")

@@ -1,4 +1,4 @@
-"""Deliberate mistakes of a rate limiter, one for each check of `tests.long.history.limiter`."""
+"""Deliberate bugs in the rate limiter, one for each check of `tests.long.history.limiter`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from unittest import mock
 
 from redbolt._limiter import waiting
 from redbolt._redis.commands import RATE_LIMIT
-from tests.long.history.mistakes import _changed
+from tests.long.history.mutants import _patch_script
 
-__all__ = ["LIMITER_MISTAKES"]
+__all__ = ["LIMITER_MUTANTS"]
 
 
 def _wasted_bookings() -> Iterator[AbstractContextManager[object]]:
@@ -20,7 +20,7 @@ def _wasted_bookings() -> Iterator[AbstractContextManager[object]]:
 
 
 def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
-    """A thread only gets what is free at the moment, so those who book ahead leave it nothing."""
+    """Threads poll instead of booking permits, so callers that book in advance starve them."""
     book = waiting.Call._book
 
     def poll(call, waiter, queue):
@@ -33,9 +33,11 @@ def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
     yield mock.patch.object(waiting.Call, "_book", poll)
 
 
-LIMITER_MISTAKES = {
-    "short-window": partial(_changed, RATE_LIMIT, b"leaving) + period)", b"leaving) + 0.6 * period)"),
-    "unchecked-quota": partial(_changed, RATE_LIMIT, b"excess > 0 and", b"index == 1 and excess > 0 and"),
+LIMITER_MUTANTS = {
+    "short-window": partial(_patch_script, RATE_LIMIT, b"leaving) + period)", b"leaving) + 0.6 * period)"),
+    "unchecked-quota": partial(
+        _patch_script, RATE_LIMIT, b"excess > 0 and", b"index == 1 and excess > 0 and"
+    ),
     "wasted-bookings": _wasted_bookings,
     "threads-never-book": _threads_never_book,
 }

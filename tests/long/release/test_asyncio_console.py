@@ -16,7 +16,9 @@ def test_the_first_example_for_asyncio_works_in_the_console():
     with LocalNodes() as nodes, redis.Redis.from_url(nodes[0].url) as client:
         typed = example.replace("redis://localhost:6379", nodes[0].url)
         typed = re.sub(r"(Lock\(.*)\)", r"\1, node_timeout=60)", typed) + "\n"
-        done = subprocess.run([sys.executable, "-m", "asyncio"], input=typed, capture_output=True, text=True)
-        assert "Traceback" not in done.stdout + done.stderr
-        assert "held: True" in done.stdout
+        result = subprocess.run(
+            [sys.executable, "-m", "asyncio"], input=typed, capture_output=True, text=True
+        )
+        assert "Traceback" not in result.stdout + result.stderr
+        assert "held: True" in result.stdout
         assert not client.keys("*order:17")

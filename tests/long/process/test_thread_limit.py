@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(
 LOCK_TYPES = ("Lock", "ReentrantLock")
 
 
-def found(engine_kind: str, node: LocalNode, lock_type: str, renew: bool) -> dict[str, Any]:
+def run_at_thread_limit(engine_kind: str, node: LocalNode, lock_type: str, renew: bool) -> dict[str, Any]:
     with program(
         "daemons", "no_threads", url=node.url, engine_kind=engine_kind, lock_type=lock_type, renew=renew
     ) as process:
@@ -29,7 +29,7 @@ def found(engine_kind: str, node: LocalNode, lock_type: str, renew: bool) -> dic
 def test_a_lock_that_cannot_be_renewed_is_not_granted(
     engine_kind: str, valkey: LocalNode, lock_type: str
 ) -> None:
-    result = found(engine_kind, valkey, lock_type, renew=True)
+    result = run_at_thread_limit(engine_kind, valkey, lock_type, renew=True)
     assert result.pop("told").startswith("RuntimeError: ")
     assert result == {"there": 0, "left": 0}
 
@@ -37,4 +37,8 @@ def test_a_lock_that_cannot_be_renewed_is_not_granted(
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_a_fixed_lease_needs_no_thread(engine_kind: str, valkey: LocalNode, lock_type: str) -> None:
-    assert found(engine_kind, valkey, lock_type, renew=False) == {"told": "True", "there": 1, "left": 0}
+    assert run_at_thread_limit(engine_kind, valkey, lock_type, renew=False) == {
+        "told": "True",
+        "there": 1,
+        "left": 0,
+    }
