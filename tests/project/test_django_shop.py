@@ -11,8 +11,8 @@ from tests.support.clients import raw
 
 
 @pytest.mark.slow
-def test_the_shop_passes_its_own_tests(engine_kind, valkey):
-    done = subprocess.run(
+def test_django_shop_tests_pass_without_writing_to_its_real_server(engine_kind, valkey):
+    result = subprocess.run(
         [sys.executable, "-m", "django", "test", "--settings=shop.settings", "shop"],
         cwd=Path(__file__).with_name("django_shop"),
         env={**os.environ, "SHOP_REDIS_URL": valkey.url, "REDBOLT_ENGINE": engine_kind},
@@ -20,6 +20,6 @@ def test_the_shop_passes_its_own_tests(engine_kind, valkey):
         text=True,
         check=False,
     )
-    assert done.returncode == 0, done.stderr
-    assert "Ran 4 tests" in done.stderr
+    assert result.returncode == 0, result.stderr
+    assert "Ran 4 tests" in result.stderr
     assert raw(valkey, "KEYS", "*") == []

@@ -9,7 +9,7 @@ import pytest
 from tests.support.docs import ROOT, Runner, blocks
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
-PYTHON = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
+PYTHON_BLOCKS = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
 
 
 @pytest.fixture(scope="module")
@@ -21,8 +21,8 @@ def runner():
 
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
-@pytest.mark.parametrize("block", PYTHON, ids=str)
-def test_a_block_runs_by_itself(block, runner, valkeys):
+@pytest.mark.parametrize("block", PYTHON_BLOCKS, ids=str)
+def test_each_python_code_block_runs_standalone(block, runner, valkeys):
     code, output = runner.run(block, [node.url for node in valkeys][:3])
     assert code == 0, output
 
@@ -38,7 +38,7 @@ def anchors(path):
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_link_leads_somewhere(page):
+def test_every_relative_link_has_an_existing_target(page):
     text = re.sub(r"^```.*?^```$", "", (ROOT / page).read_text(), flags=re.MULTILINE | re.DOTALL)
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
         if re.match(r"\w+:", link):

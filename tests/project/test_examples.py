@@ -1,4 +1,4 @@
-"""Each program in examples/ runs by itself, and shows what its table says."""
+"""Each program in examples/ runs standalone, and prints its expected output."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import redis
 from tests.support.clients import SLACK
 
 FOLDER = Path(__file__).parents[2] / "examples"
-SHOWS = {
+EXPECTED_OUTPUT = {
     "orders.py": ["40 deliveries: 20 orders shipped", "parcels for each order: {1}"],
     "settlement.py": ["30 requests got {'12,340 EUR'}", "it was computed 1 time(s)"],
     "stock.py": [
@@ -58,16 +58,16 @@ SHOWS = {
 
 
 @pytest.mark.slow
-def test_every_example_is_in_the_table() -> None:
+def test_every_example_has_expected_output_and_a_readme_entry() -> None:
     programs = {path.name for path in FOLDER.glob("*.py")}
-    assert programs == {*SHOWS, "django_stock.py"}  # it needs a database: see tests/sql
+    assert programs == {*EXPECTED_OUTPUT, "django_stock.py"}  # it needs a database: see tests/sql
     assert set(re.findall(r"\]\((\w+\.py)\)", (FOLDER / "README.md").read_text())) == programs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", SHOWS)
-def test_an_example_shows_what_it_says(name: str) -> None:
-    done = subprocess.run(
+@pytest.mark.parametrize("name", EXPECTED_OUTPUT)
+def test_example_prints_its_expected_output(name: str) -> None:
+    result = subprocess.run(
         [sys.executable, FOLDER / name],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -75,12 +75,12 @@ def test_an_example_shows_what_it_says(name: str) -> None:
         timeout=60 * SLACK,
         env={**os.environ, "PYTHONWARNINGS": "ignore"},
     )
-    assert done.returncode == 0, done.stdout
+    assert result.returncode == 0, result.stdout
     if name == "nightly_job.py":
-        assert "runs may be skipped" not in done.stdout
-    for wanted in SHOWS[name]:
-        pattern = wanted if ".." in wanted or ".*" in wanted else re.escape(wanted)
-        assert re.search(pattern, done.stdout), done.stdout
+        assert "runs may be skipped" not in result.stdout
+    for expected in EXPECTED_OUTPUT[name]:
+        pattern = expected if ".." in expected or ".*" in expected else re.escape(expected)
+        assert re.search(pattern, result.stdout), result.stdout
 
 
 @pytest.mark.slow

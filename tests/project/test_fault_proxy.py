@@ -1,4 +1,4 @@
-"""The fault proxy: each fault does exactly what its name says, and can be healed."""
+"""The fault proxy: each fault does exactly what its name says, and can be cleared."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def node() -> Iterator[LocalNode]:
 
 
 @pytest.fixture(autouse=True)
-def _empty(node: LocalNode) -> None:
+def _flush_node(node: LocalNode) -> None:
     raw(node, "FLUSHALL")
 
 
@@ -35,7 +35,9 @@ def client(node_proxy: FaultProxy) -> Iterator[Client]:
         yield client
 
 
-def test_healthy_proxy_passes_everything(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
+def test_proxy_without_faults_forwards_all_traffic(
+    node_proxy: FaultProxy, client: Client, node: LocalNode
+) -> None:
     big = b"x" * 3_000_000
     assert raw(node_proxy, "SET", "name", big) in (True, b"OK")
     assert raw(node_proxy, "GET", "name") == big
@@ -48,7 +50,7 @@ def test_healthy_proxy_passes_everything(node_proxy: FaultProxy, client: Client,
     eventually(lambda: node_proxy.open_connections == 0)
 
 
-def test_proxy_before_a_unix_socket_and_an_address(node: LocalNode) -> None:
+def test_proxy_forwards_to_a_unix_socket_or_a_tcp_address(node: LocalNode) -> None:
     for upstream in (node.unix_path, (node.host, node.port)):
         with FaultProxy(upstream) as node_proxy:
             assert raw(node_proxy, "ECHO", "hello") == b"hello"
@@ -59,7 +61,7 @@ def test_proxy_has_the_password_of_its_node() -> None:
         assert raw(node_proxy, "PING")
 
 
-def test_proxy_before_something_that_is_not_resp() -> None:
+def test_proxy_forwards_data_that_is_not_resp() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         with FaultProxy(server.getsockname()) as node_proxy, Client(node_proxy) as client:
             connection, _ = server.accept()
@@ -71,22 +73,24 @@ def test_proxy_before_something_that_is_not_resp() -> None:
 
 
 @pytest.mark.timing
-def test_delay_in_each_direction(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
-    for way in ({"up": 0.05}, {"down": 0.05}):
-        node_proxy.delay(**way)
+def test_delay_adds_latency_in_either_direction(
+    node_proxy: FaultProxy, client: Client, node: LocalNode
+) -> None:
+    for delay in ({"up": 0.05}, {"down": 0.05}):
+        node_proxy.delay(**delay)
         start = time.monotonic()
         assert client.ask("PING") == PONG
-        took = time.monotonic() - start
-        assert took >= 0.05
+        elapsed = time.monotonic() - start
+        assert elapsed >= 0.05
         with timing_check():
-            assert took < 0.05 + 0.2 * SLACK
+            assert elapsed < 0.05 + 0.2 * SLACK
     start = time.monotonic()
     for _ in range(20):  # the delay adds latency and does not limit throughput
         client.socket.sendall(PING)
         time.sleep(0.001)
-    got = b""
-    while len(got) < 20 * len(PONG):
-        got += client.read()
+    received = b""
+    while len(received) < 20 * len(PONG):
+        received += client.read()
     with timing_check():
         assert time.monotonic() - start < 0.07 + 0.3 * SLACK
     node_proxy.clear_faults()
@@ -96,21 +100,21 @@ def test_delay_in_each_direction(node_proxy: FaultProxy, client: Client, node: L
         assert time.monotonic() - start < 0.05 * SLACK
 
 
-def test_slices(node_proxy: FaultProxy, client: Client) -> None:
+def test_proxy_can_split_traffic_into_small_chunks(node_proxy: FaultProxy, client: Client) -> None:
     node_proxy.slice(2, 0.02 * SLACK, "down")
     assert client.ask("PING") == b"+P"
     assert [client.read() for _ in range(3)] == [b"ON", b"G\r", b"\n"]
     node_proxy.slice(3, 0.001, "up")
     client.socket.sendall(command("ECHO", "hello"))
-    got = b""
-    while not got.endswith(b"hello\r\n"):
-        got += client.read()
+    received = b""
+    while not received.endswith(b"hello\r\n"):
+        received += client.read()
     node_proxy.clear_faults()
     assert client.ask("PING") == PONG
 
 
 @pytest.mark.parametrize("direction", ["up", "down", "both"])
-def test_held_bytes_come_when_healed(
+def test_withheld_traffic_is_delivered_when_the_network_is_restored(
     node_proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
 ) -> None:
     node_proxy.hold(direction)
@@ -123,7 +127,7 @@ def test_held_bytes_come_when_healed(
 
 
 @pytest.mark.parametrize("direction", ["up", "down", "both"])
-def test_swallowed_bytes_never_come(
+def test_discarded_traffic_is_lost_and_restoring_the_network_resets_the_connection(
     node_proxy: FaultProxy, client: Client, node: LocalNode, direction: Direction
 ) -> None:
     node_proxy.blackhole(direction)
@@ -187,23 +191,27 @@ def test_drop_reply_does_not_drop_push_messages(node_proxy: FaultProxy, node: Lo
 
 
 @pytest.mark.parametrize("keep", range(1, len(b"$5\r\nvalue\r\n")))
-def test_reset_in_mid_reply(node_proxy: FaultProxy, client: Client, keep: int) -> None:
+def test_proxy_can_reset_the_connection_in_the_middle_of_a_reply(
+    node_proxy: FaultProxy, client: Client, keep: int
+) -> None:
     client.ask("SET", "name", "value")
     node_proxy.truncate_reply(keep, "GET")
     assert client.ask("GET", "name") == b"$5\r\nvalue\r\n"[:keep]
     assert client.is_reset()
 
 
-def test_reset_of_all_connections(node_proxy: FaultProxy, client: Client, node: LocalNode) -> None:
+def test_reset_connections_drops_open_connections_but_accepts_new_ones(
+    node_proxy: FaultProxy, client: Client, node: LocalNode
+) -> None:
     node_proxy.reset_connections()
     assert client.is_reset()
     assert node_proxy.open_connections == 0
     assert raw(node_proxy, "PING")
 
 
-@pytest.mark.parametrize("again", [FaultProxy.accept, FaultProxy.clear_faults])
-def test_refused_connections(
-    node_proxy: FaultProxy, client: Client, again: Callable[[FaultProxy], None]
+@pytest.mark.parametrize("restore", [FaultProxy.accept, FaultProxy.clear_faults])
+def test_refuse_rejects_new_connections_but_keeps_open_ones(
+    node_proxy: FaultProxy, client: Client, restore: Callable[[FaultProxy], None]
 ) -> None:
     url = node_proxy.url
     node_proxy.refuse()
@@ -211,11 +219,11 @@ def test_refused_connections(
     with pytest.raises(ConnectionRefusedError):
         Client(node_proxy)
     assert client.ask("PING") == PONG
-    again(node_proxy)
+    restore(node_proxy)
     assert raw(url, "PING")
 
 
-def test_killed_server_behind_the_proxy() -> None:
+def test_proxy_closes_connections_to_a_killed_server_and_works_after_its_restart() -> None:
     with LocalNodes() as nodes, FaultProxy(nodes[0]) as node_proxy:
         with Client(node_proxy) as client:
             assert client.ask("PING") == PONG

@@ -10,7 +10,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.docs import block_with
 
 pytestmark = pytest.mark.slow
-LIMIT = 60 * SLACK
+TIMEOUT = 60 * SLACK
 WORK = """
 import os, signal, redis
 from celery.signals import task_retry, task_success
@@ -67,20 +67,20 @@ asyncio.run(main())
     [("sync_account.delay(17)", "sync:17", b"3"), ("send_report.delay('monday')", "report:monday", b"1")],
     ids=["locked", "idempotent"],
 )
-def test_the_task_of_a_killed_celery_process_is_finished(valkey, tmp_path, call, name, runs):
+def test_task_of_a_killed_celery_process_is_retried_and_completes(valkey, tmp_path, call, name, runs):
     recipe = block_with("docs/recipes.md", "task_acks_late").replace("redis://localhost:6379", valkey.url)
     recipe = recipe.replace("print(", "work(); print(").replace("retry_delay=10", "retry_delay=0.2")
 
     with CeleryWorker(tmp_path, recipe + WORK) as worker:
         worker.run(f"{call}; {call}; {call}")
-        eventually(lambda: raw(valkey, "EXISTS", "pid"), LIMIT)
+        eventually(lambda: raw(valkey, "EXISTS", "pid"), TIMEOUT)
         worker.kill_child(int(raw(valkey, "GET", "pid")))
-        raw(valkey, "PERSIST", name)  # the test decides when the dead lease ends
-        eventually(lambda: raw(valkey, "SCARD", "retried") == 3, LIMIT)
+        raw(valkey, "PERSIST", name)  # the test decides when the killed process's lease ends
+        eventually(lambda: raw(valkey, "SCARD", "retried") == 3, TIMEOUT)
         assert not raw(valkey, "EXISTS", "finished", "succeeded")
 
         raw(valkey, "PEXPIRE", name, 1)
-        eventually(lambda: raw(valkey, "GET", "succeeded") == b"3", LIMIT)
+        eventually(lambda: raw(valkey, "GET", "succeeded") == b"3", TIMEOUT)
     assert raw(valkey, "GET", "finished") == runs
 
 
@@ -88,4 +88,7 @@ def test_a_cancelled_django_view_keeps_the_lock_while_its_thread_works(valkey):
     recipe = block_with("docs/asyncio.md", "sync_to_async").replace("redis://localhost:6379", valkey.url)
     program = recipe.replace('print("charging", order)', "work()") + DOUBLE_CLICK
 
-    assert subprocess.check_output([sys.executable, "-c", program], timeout=LIMIT).split() == [b"409", b"200"]
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=TIMEOUT).split() == [
+        b"409",
+        b"200",
+    ]

@@ -16,7 +16,11 @@ both_apis = pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["thr
 
 def defaults(call):
     parameters = inspect.signature(call).parameters
-    return {name: one.default for name, one in parameters.items() if one.default is not one.empty}
+    return {
+        name: parameter.default
+        for name, parameter in parameters.items()
+        if parameter.default is not parameter.empty
+    }
 
 
 @both_apis
@@ -26,12 +30,12 @@ def test_dir_has_all_public_names(api):
 
 @both_apis
 def test_help_shows_the_options_of_the_lock_with_their_defaults(api):
-    servers, of_lock = api.connect(URL), defaults(api.Lock)
-    assert defaults(servers.lock) == defaults(api.forget_result) == of_lock
+    servers, lock_defaults = api.connect(URL), defaults(api.Lock)
+    assert defaults(servers.lock) == defaults(api.forget_result) == lock_defaults
     assert defaults(servers.red_lock) == defaults(api.RedLock)
     assert defaults(servers.semaphore) == defaults(api.Semaphore)
     assert defaults(servers.count_down_latch) == defaults(api.CountDownLatch)
-    for call, left_out in {
+    for call, omitted in {
         api.connect: set(),
         api.locked: set(),
         api.idempotent: set(),
@@ -40,14 +44,14 @@ def test_help_shows_the_options_of_the_lock_with_their_defaults(api):
         api.leader: {"blocking", "blocking_timeout"},
         api.once: {"blocking", "fence"},
     }.items():
-        assert {name for name, _ in of_lock.items() - defaults(call).items()} == left_out, call
+        assert {name for name, _ in lock_defaults.items() - defaults(call).items()} == omitted, call
 
 
 ARGUMENTS = {"semaphore": ("a", 3), "rate_limiter": ("a", "1/s"), "stock": ()}
 
 
 @both_apis
-def test_each_factory_accepts_the_options_that_it_shows(api):
+def test_each_factory_accepts_the_options_in_its_signature(api):
     servers = api.connect(URL)
     for name in [name for name in dir(servers) if not name.startswith("_") and name not in api.__all__]:
         make = partial(getattr(servers, name), *ARGUMENTS.get(name, ("a",)))
@@ -57,7 +61,7 @@ def test_each_factory_accepts_the_options_that_it_shows(api):
 
 @both_apis
 @pytest.mark.parametrize(
-    ("mistake", "message"),
+    ("bad_call", "message"),
     [
         (lambda api: api.Lock(URL), r"^Lock\..*'name'"),
         (lambda api: api.Semaphore(URL, "a"), r"^Semaphore\..*'permits'"),
@@ -69,12 +73,12 @@ def test_each_factory_accepts_the_options_that_it_shows(api):
         (lambda api: api.once(URL, "a", "1h", fence=True), r"^once\(\) does not support fence"),
     ],
 )
-def test_a_mistake_is_explained_with_public_names(api, mistake, message):
+def test_argument_errors_mention_public_names(api, bad_call, message):
     with pytest.raises((TypeError, ValueError), match=message):
-        mistake(api)
+        bad_call(api)
 
 
-def test_the_argument_order_of_threading_gets_a_hint():
+def test_acquire_with_threading_style_positional_arguments_raises_with_a_hint():
     with pytest.raises(TypeError, match="blocking=True, blocking_timeout="):
         redbolt.Lock(URL, "a").acquire(True, 5)
 
@@ -84,9 +88,9 @@ def test_a_long_lease_is_shown_without_an_exponent(valkey):
         assert "for 36" in str(lock.holder())
 
 
-@pytest.mark.parametrize("several", [False, True])
-def test_a_pickled_locker_releases_the_lock_of_the_original(engine_kind, valkey, several):
-    client = iter([valkey.url]) if several else valkey.url
+@pytest.mark.parametrize("as_iterable", [False, True])
+def test_a_pickled_locker_releases_the_lock_of_the_original(engine_kind, valkey, as_iterable):
+    client = iter([valkey.url]) if as_iterable else valkey.url
     locker = redbolt.Locker(client, prefix="shop:", engine=engine_kind, node_timeout=timedelta(seconds=10))
     locker.team = "sales"
     token, copy = locker.acquire("a"), pickle.loads(pickle.dumps(locker))

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_the_text_that_a_mutant_replaces_is_there_once(mutant: Mutant) -> None:
+def test_text_replaced_by_a_mutant_occurs_exactly_once(mutant: Mutant) -> None:
     for change in (*mutant.native, *mutant.pure):
         text = (ROOT / change.file).read_text()
         assert text.count(change.old) == 1, change.old
@@ -21,7 +21,7 @@ def test_the_text_that_a_mutant_replaces_is_there_once(mutant: Mutant) -> None:
         assert ("MUTATED" in change.new) == change.compiled
 
 
-def test_the_tests_that_mutants_name_exist() -> None:
+def test_tests_referenced_by_mutants_exist() -> None:
     for test in {test for mutant in MUTANTS for test in mutant.tests}:
         file, function = test.split("::")
         assert f"def {function}(" in (ROOT / file).read_text(), test
@@ -29,7 +29,7 @@ def test_the_tests_that_mutants_name_exist() -> None:
 
 @pytest.mark.gate
 @pytest.mark.slow
-def test_each_test_that_a_mutant_names_is_a_quick_one() -> None:
+def test_tests_referenced_by_mutants_are_in_the_quick_tier() -> None:
     tests = {test for mutant in MUTANTS for test in mutant.tests}
     collected = run_pytest(ROOT, "--collect-only", "--quick", *sorted(tests))
     assert tests - {line.partition("[")[0] for line in collected.output.splitlines()} == set()
@@ -59,7 +59,7 @@ def test_sample(engine_kind, request):
         ("assert assert", "died by accident: SyntaxError"),
     ],
 )
-def test_only_an_ordinary_failure_on_both_engines_is_a_kill(
+def test_mutant_is_killed_only_by_an_ordinary_failure_on_both_engines(
     tmp_path: Path, body: str, why_not_killed: str | None
 ) -> None:
     (tmp_path / "test_sample.py").write_text(SAMPLE.format(body))

@@ -33,7 +33,7 @@ def set_fewer(spec, module, **options):
 
 importlib._bootstrap._init_module_attrs = set_fewer
 """
-USE = """
+SMOKE_TEST = """
 sys.path.insert(0, sys.argv[1])
 import redbolt.local
 from redbolt._cli import main
@@ -50,20 +50,20 @@ with redbolt.local.LocalNodes() as nodes:
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.every_case
-@pytest.mark.parametrize("place", ["folder", "archive"])
-def test_it_works_without_the_deprecated_attributes_of_modules(place, tmp_path, monkeypatch):
+@pytest.mark.parametrize("location", ["folder", "archive"])
+def test_package_works_without_deprecated_module_attributes(location, tmp_path, monkeypatch):
     monkeypatch.delenv("REDBOLT_ENGINE", raising=False)  # no extension can be imported from an archive
     path = PACKAGE.parent
-    if place == "archive":
+    if location == "archive":
         path = tmp_path / "packages.zip"
         with zipfile.ZipFile(path, "w") as archive:
             for file in *PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.lua"):
                 archive.write(file, file.relative_to(PACKAGE.parent))
 
-    command = [sys.executable, "-c", WITHOUT_OLD_ATTRIBUTES + USE, path]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    command = [sys.executable, "-c", WITHOUT_OLD_ATTRIBUTES + SMOKE_TEST, path]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
 
-    assert (done.returncode, done.stdout) == (0, "held: True\nran\n"), done.stderr
+    assert (result.returncode, result.stdout) == (0, "held: True\nran\n"), result.stderr
 
 
 def test_no_module_reads_a_deprecated_attribute_of_modules():

@@ -23,7 +23,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.docs import ROOT, blocks
 
 pytestmark = pytest.mark.slow
-REQUESTS, WORKERS, LIMIT = 60, 4, 30 * SLACK  # FastAPI has 40 threads
+REQUESTS, WORKERS, TIMEOUT = 60, 4, 30 * SLACK  # FastAPI has 40 threads
 WORK = """
 import redis
 
@@ -61,10 +61,10 @@ def pay(request, order):  # the number in the URL stands in for a login
 @pytest.fixture
 def recipe(valkey):
     def source(statement, work="work()"):
-        """The recipe that has a statement, with some work before that statement."""
+        """Return the recipe that contains ``statement``, with ``work`` inserted before that statement."""
         (code,) = (block.code for block in blocks("docs/recipes.md") if statement in block.code)
         code = code.replace("redis://localhost:6379", valkey.url).replace(statement, f"{work}; {statement}")
-        return WORK.format(url=valkey.url) + code.replace("blocking_timeout=2", f"blocking_timeout={LIMIT}")
+        return WORK.format(url=valkey.url) + code.replace("blocking_timeout=2", f"blocking_timeout={TIMEOUT}")
 
     return source
 
@@ -75,7 +75,7 @@ def load(source):
     return names
 
 
-def runs(valkey):
+def run_count(valkey):
     """How often the work was done; no update may be lost."""
     count, done = raw(valkey, "MGET", "count", "runs")
     assert count == done
@@ -97,26 +97,28 @@ def gunicorn(folder, config):
 
 
 async def pay_all(url, transport=None):
-    client = httpx.AsyncClient(base_url=url, transport=transport, timeout=LIMIT, trust_env=False)
-    async with client, asyncio.timeout(LIMIT):
-        answers = await asyncio.gather(*(client.post("/orders/17/pay") for _ in range(REQUESTS)))
-    assert {answer.status_code for answer in answers} == {200}
+    client = httpx.AsyncClient(base_url=url, transport=transport, timeout=TIMEOUT, trust_env=False)
+    async with client, asyncio.timeout(TIMEOUT):
+        responses = await asyncio.gather(*(client.post("/orders/17/pay") for _ in range(REQUESTS)))
+    assert {response.status_code for response in responses} == {200}
 
 
 @pytest.mark.parametrize("endpoint", ["async def pay", "def pay"])
-def test_fastapi(recipe, valkey, endpoint):
+def test_fastapi_recipe_loses_no_update_under_load(recipe, valkey, endpoint):
     work = "await __import__('asyncio').to_thread(work)" if "async" in endpoint else "work()"
     app = load(recipe('return {"paid"', work).replace("async def pay", endpoint))["app"]
     asyncio.run(pay_all("http://127.0.0.1", httpx.ASGITransport(app)))
-    assert runs(valkey) == REQUESTS
+    assert run_count(valkey) == REQUESTS
 
 
 @pytest.fixture
 def ticket_shop(valkey, monkeypatch):
-    """``ticket_shop(requests)`` sends each (method, path) to every worker at once, and lists the answers."""
+    """``ticket_shop(requests)`` sends each (method, path) to all workers at once, and returns the
+    responses.
+    """
     monkeypatch.setenv("SHOP_REDIS", valkey.url)
     source = (ROOT / "examples/ticket_shop.py").read_text()
-    source = source.replace('keep="7d"', f'keep="7d", node_timeout={LIMIT}')
+    source = source.replace('keep="7d"', f'keep="7d", node_timeout={TIMEOUT}')
     apps = [load(source)["app"] for _ in range(WORKERS)]
 
     async def send(app, requests):
@@ -127,72 +129,74 @@ def ticket_shop(valkey, monkeypatch):
 
     def send_to_all(requests):
         with ThreadPoolExecutor(WORKERS) as workers:
-            by_worker = workers.map(asyncio.run, [send(app, requests) for app in apps], timeout=LIMIT)
+            by_worker = workers.map(asyncio.run, [send(app, requests) for app in apps], timeout=TIMEOUT)
             return list(zip(*by_worker, strict=True))
 
     return send_to_all
 
 
-def statuses(answers):
-    return {answer.status_code for answer in answers}
+def statuses(responses):
+    return {response.status_code for response in responses}
 
 
 def test_a_ticket_shop_sells_each_ticket_once(ticket_shop, valkey):
-    stock = redbolt.Stock(valkey.url, node_timeout=LIMIT)
+    stock = redbolt.Stock(valkey.url, node_timeout=TIMEOUT)
     stock.add({"ticket": 31})
     orders = range(30)
 
-    answers = ticket_shop([("PUT", f"/orders/{order}?customer={order % 10}&tickets=2") for order in orders])
-    reserved = [order for order in orders if statuses(answers[order]) == {200}]
+    responses = ticket_shop([("PUT", f"/orders/{order}?customer={order % 10}&tickets=2") for order in orders])
+    reserved = [order for order in orders if statuses(responses[order]) == {200}]
     assert len(reserved) == 15
-    assert sum(statuses(repeats) == {409} for repeats in answers) == 15
+    assert sum(statuses(duplicates) == {409} for duplicates in responses) == 15
     assert max(Counter(order % 10 for order in reserved).values()) == 2
     assert stock.available("ticket") == 1
 
     paid, unpaid = reserved[:10], reserved[10:]
     ticket_shop([("POST", f"/webhooks/{order}/succeeded") for order in paid])
     failures = ticket_shop([("POST", f"/webhooks/{order}/failed") for order in reserved])
-    assert sum(answer.json()["released"] for repeats in failures for answer in repeats) == len(unpaid)
+    assert sum(response.json()["released"] for duplicates in failures for response in duplicates) == len(
+        unpaid
+    )
 
     late = ticket_shop([("POST", f"/webhooks/{order}/succeeded") for order in reserved])
-    states = [{answer.json()["order"] for answer in repeats} for repeats in late]
+    states = [{response.json()["order"] for response in duplicates} for duplicates in late]
     assert states == [{"sold"}] * len(paid) + [{"cancelled"}] * len(unpaid)
     assert stock.counts(["ticket"])["ticket"] == redbolt.Count(available=11, reserved=0)
 
 
 def test_a_ticket_shop_keeps_a_customer_within_the_limit(ticket_shop, valkey):
-    stock = redbolt.Stock(valkey.url, node_timeout=LIMIT)
+    stock = redbolt.Stock(valkey.url, node_timeout=TIMEOUT)
     stock.add({"ticket": 100})
 
-    answers = ticket_shop([("PUT", f"/orders/{order}?customer=ann&tickets=1") for order in range(10)])
+    responses = ticket_shop([("PUT", f"/orders/{order}?customer=ann&tickets=1") for order in range(10)])
 
-    assert sum(statuses(repeats) == {200} for repeats in answers) == 4
+    assert sum(statuses(duplicates) == {200} for duplicates in responses) == 4
     assert stock.available("ticket") == 96
 
 
 @pytest.mark.parametrize("error", [redbolt.NodesUnavailable, redbolt.OutcomeUnknown])
-def test_a_ticket_shop_asks_for_a_repeat_in_an_outage(ticket_shop, error):
+def test_ticket_shop_returns_503_in_an_outage(ticket_shop, error):
     with mock.patch("redbolt.asyncio.Stock.confirm", side_effect=error("no answer")):
-        (answers,) = ticket_shop([("POST", "/webhooks/1/succeeded")])
-    assert statuses(answers) == {503}
+        (responses,) = ticket_shop([("POST", "/webhooks/1/succeeded")])
+    assert statuses(responses) == {503}
 
 
-def test_each_user_gets_the_limit_from_all_workers_together(recipe, valkey, tmp_path):
+def test_per_user_rate_limit_is_shared_by_all_workers(recipe, valkey, tmp_path):
     view = recipe('return JsonResponse({"results"', f"redis.from_url({valkey.url!r}).incr('runs')")
-    view = view.replace('"20/min"', f'"20/day", node_timeout={LIMIT}')  # no window ends during the test
+    view = view.replace('"20/min"', f'"20/day", node_timeout={TIMEOUT}')  # no window ends during the test
     (tmp_path / "shop.py").write_text(view + LOGIN + DJANGO)
     users = [1, 2] * (REQUESTS // 2)
 
     async def search_all(url):
-        async with httpx.AsyncClient(base_url=url, timeout=LIMIT, trust_env=False) as client:
+        async with httpx.AsyncClient(base_url=url, timeout=TIMEOUT, trust_env=False) as client:
             return await asyncio.gather(*(client.get(f"/orders/{user}/pay") for user in users))
 
     with gunicorn(tmp_path, "preload_app = True") as url:
-        answers = asyncio.run(search_all(url))
+        responses = asyncio.run(search_all(url))
 
-    outcomes = Counter(zip(users, (answer.status_code for answer in answers), strict=True))
+    outcomes = Counter(zip(users, (response.status_code for response in responses), strict=True))
     assert outcomes == {(1, 200): 20, (2, 200): 20, (1, 429): 10, (2, 429): 10}
-    assert all(("Retry-After" in answer.headers) == (answer.status_code == 429) for answer in answers)
+    assert all(("Retry-After" in response.headers) == (response.status_code == 429) for response in responses)
     assert raw(valkey, "GET", "runs") == b"40"
 
 
@@ -201,7 +205,7 @@ def test_each_user_gets_the_limit_from_all_workers_together(recipe, valkey, tmp_
     [('status, body = "200', ""), ('return JsonResponse({"paid"', DJANGO)],
     ids=["wsgi", "django"],
 )
-def test_gunicorn_with_a_scheduler(recipe, valkey, tmp_path, statement, setup):
+def test_gunicorn_workers_lose_no_update_and_elect_one_scheduler(recipe, valkey, tmp_path, statement, setup):
     (tmp_path / "shop.py").write_text(recipe(statement) + setup)
     scheduler = recipe(
         "time.sleep(1)", f"import os; redis.from_url({valkey.url!r}).sadd('leaders', os.getpid())"
@@ -209,7 +213,7 @@ def test_gunicorn_with_a_scheduler(recipe, valkey, tmp_path, statement, setup):
     with gunicorn(tmp_path, scheduler + "preload_app = True") as url:
         asyncio.run(pay_all(url))
         eventually(lambda: raw(valkey, "SCARD", "leaders") == 1)
-    assert runs(valkey) == REQUESTS
+    assert run_count(valkey) == REQUESTS
 
 
 @pytest.mark.parametrize(
@@ -222,7 +226,7 @@ def test_prometheus_counts_the_locks_of_all_workers(recipe, tmp_path, monkeypatc
     (tmp_path / "shop.py").write_text(shop + metrics)
     with gunicorn(tmp_path, config) as url:
         asyncio.run(pay_all(url))
-        scraped = httpx.get(f"{url}/metrics", timeout=LIMIT, trust_env=False).text
+        scraped = httpx.get(f"{url}/metrics", timeout=TIMEOUT, trust_env=False).text
     assert f'redbolt_hold_seconds_count{{lock="lock:order:*",type="Lock"}} {REQUESTS}.0' in scraped
 
 
@@ -240,13 +244,13 @@ def test_prometheus_forgets_a_waiter_that_was_killed(recipe, valkey, tmp_path, m
     with redbolt.Lock(valkey.url, "order"), gunicorn(tmp_path, config) as url:
         with socket.create_connection(("127.0.0.1", httpx.URL(url).port)) as buyer:
             buyer.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            eventually(lambda: waiting() == 1, LIMIT)
+            eventually(lambda: waiting() == 1, TIMEOUT)
             os.kill(int((tmp_path / "pid").read_text()), signal.SIGKILL)
             eventually(lambda: waiting() == 0)
 
 
 def test_django_redis_and_redbolt_exclude_each_other(recipe, valkey):
-    crowd = f"""
+    load_program = f"""
 from concurrent.futures import ThreadPoolExecutor
 from django.conf import settings
 default = dict(BACKEND="django_redis.cache.RedisCache", LOCATION={valkey.url!r})
@@ -260,19 +264,21 @@ def old_refund(order):
 
 list(ThreadPoolExecutor({WORKERS}).map(lambda call: call(17), [refund, old_refund] * {REQUESTS // 2}))
 """
-    subprocess.run([sys.executable, "-c", recipe('print("refunding"') + crowd], check=True, timeout=LIMIT)
-    assert runs(valkey) == REQUESTS
+    subprocess.run(
+        [sys.executable, "-c", recipe('print("refunding"') + load_program], check=True, timeout=TIMEOUT
+    )
+    assert run_count(valkey) == REQUESTS
 
 
 def test_a_cron_job_runs_once(recipe, valkey):
     script = recipe('print("fetching').replace("*/5 * * * *", "@yearly")  # no second run becomes due
     with ThreadPoolExecutor(WORKERS) as hosts:
-        list(hosts.map(load, [script] * REQUESTS, timeout=LIMIT))
-    assert runs(valkey) == 1
+        list(hosts.map(load, [script] * REQUESTS, timeout=TIMEOUT))
+    assert run_count(valkey) == 1
 
 
 @pytest.mark.parametrize("kind", ["django", "celery", "cron"])
-def test_jobs_that_give_up(recipe, valkey, kind):
+def test_non_blocking_jobs_are_skipped_while_the_lock_is_held(recipe, valkey, kind):
     name, refusals = "rebuild-index", ()
     if kind == "django":
         names = load(recipe("self.stdout.write"))
@@ -290,20 +296,22 @@ def test_jobs_that_give_up(recipe, valkey, kind):
     raw(valkey, "MSET", "count", 0, "runs", 0)
     with ThreadPoolExecutor(WORKERS) as workers:
         with redbolt.Lock(valkey.url, name):
-            list(workers.map(attempt, range(REQUESTS), timeout=LIMIT))
-        assert runs(valkey) == 0
-        list(workers.map(attempt, range(REQUESTS), timeout=LIMIT))
-    assert runs(valkey) > 0
+            list(workers.map(attempt, range(REQUESTS), timeout=TIMEOUT))
+        assert run_count(valkey) == 0
+        list(workers.map(attempt, range(REQUESTS), timeout=TIMEOUT))
+    assert run_count(valkey) > 0
     assert raw(valkey, "EXISTS", name) == 0
 
 
 def test_a_celery_task_is_queued_once(recipe, valkey):
-    crowd = f"""
+    load_program = f"""
 from concurrent.futures import ThreadPoolExecutor
 assert len(set(ThreadPoolExecutor({WORKERS}).map(queue_invoice, [18] * {REQUESTS}))) == 1
 """
-    subprocess.run([sys.executable, "-c", recipe("return send_invoice") + crowd], check=True, timeout=LIMIT)
-    assert raw(valkey, "LLEN", "celery") == runs(valkey) == 2  # the recipe's own order, and this one
+    subprocess.run(
+        [sys.executable, "-c", recipe("return send_invoice") + load_program], check=True, timeout=TIMEOUT
+    )
+    assert raw(valkey, "LLEN", "celery") == run_count(valkey) == 2  # the recipe's own order, and this one
 
 
 @pytest.mark.gate

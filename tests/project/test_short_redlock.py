@@ -30,8 +30,8 @@ def redlock():
 @pytest.fixture
 def connect():
     with ExitStack() as clients:
-        yield lambda node, limit=5 * SLACK: clients.enter_context(
-            Redis.from_url(node.url, socket_timeout=limit, retry=None)
+        yield lambda node, timeout=5 * SLACK: clients.enter_context(
+            Redis.from_url(node.url, socket_timeout=timeout, retry=None)
         )
 
 
@@ -70,16 +70,16 @@ def test_only_a_majority_grants_the_lock(redlock, clients, valkeys, size, taken,
 
     lease = redlock["acquire"](clients[:size], KEY, TTL_MS)
     assert (lease is not None) is is_granted
-    ours = lease[0].encode() if is_granted else None
-    assert values(valkeys[:size]) == [b"other"] * taken + [ours] * (size - taken)
+    token = lease[0].encode() if is_granted else None
+    assert values(valkeys[:size]) == [b"other"] * taken + [token] * (size - taken)
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize(("took", "is_granted"), [(593.997, True), (593.999, False)])
-def test_validity_is_the_ttl_less_the_drift_from_before_the_first_write(
-    redlock, clients, valkeys, took, is_granted
+@pytest.mark.parametrize(("elapsed", "is_granted"), [(593.997, True), (593.999, False)])
+def test_validity_is_ttl_minus_drift_measured_from_before_the_first_write(
+    redlock, clients, valkeys, elapsed, is_granted
 ):
-    redlock["time"] = SimpleNamespace(monotonic=lambda: took if clients[0].exists(KEY) else 0)
+    redlock["time"] = SimpleNamespace(monotonic=lambda: elapsed if clients[0].exists(KEY) else 0)
 
     lease = redlock["acquire"](clients, KEY, TTL_MS)
     if is_granted:
@@ -91,7 +91,9 @@ def test_validity_is_the_ttl_less_the_drift_from_before_the_first_write(
 
 @pytest.mark.every_case
 @pytest.mark.parametrize(("stopped", "is_granted"), [(2, True), (3, False)])
-def test_a_stopped_node_is_no_grant(redlock, clients, connect, valkeys, stopped, is_granted):
+def test_stopped_node_does_not_count_towards_the_quorum(
+    redlock, clients, connect, valkeys, stopped, is_granted
+):
     for index in range(stopped):
         valkeys[index].pause()
         clients[index] = connect(valkeys[index], 0.02)

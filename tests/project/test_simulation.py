@@ -1,4 +1,4 @@
-"""The library in virtual time, on simulated nodes that fail: see `tests.simulation`. `make simulate` plays
+"""The library in virtual time, on simulated nodes that fail: see `tests.simulation`. `make simulate` runs
 many more seeds.
 """
 
@@ -32,7 +32,7 @@ def simulate(*arguments: str) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-def test_a_hot_lock_goes_through_the_queue_and_meets_its_faults() -> None:
+def test_hot_lock_simulation_exercises_the_queue_and_all_its_faults() -> None:
     seen = sum((simulate_hot_lock(seed).seen for seed in range(6)), Counter[str]())
     assert seen["told 'reserved'"] >= 10
     faults = {"messages late", "messages lost", "frozen", "evicted", "foreign holders"}
@@ -47,10 +47,10 @@ def test_each_waiter_gets_its_turns() -> None:
 @pytest.mark.slow
 def test_a_simulation_depends_only_on_its_seed() -> None:
     """The result depends only on the seed, not on earlier runs or on the process."""
-    scenes = scenarios_for(None)
-    outcomes = [scene(3) for scene in scenes]
+    scenarios = scenarios_for(None)
+    outcomes = [scenario(3) for scenario in scenarios]
     simulate_exclusion(4)
-    assert [scene(3) for scene in scenes] == outcomes
+    assert [scenario(3) for scenario in scenarios] == outcomes
     with simulate("--first", "3", "--seeds", "1", "--processes", "1") as process:
         assert f" {sum(one.events for one in outcomes)} events" in finish(process, 150)
 
@@ -62,12 +62,12 @@ def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
     assert simulate_hot_lock(3) == outcome
 
 
-FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scene in which nothing else wakes a waiter
+FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scenario in which nothing else wakes a waiter
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_mistakes_are_found(mutant: str) -> None:
+def test_simulation_detects_each_mutant(mutant: str) -> None:
     first = str(FIRST_SEEDS.get(mutant, 0))
     with simulate("--first", first, "--seeds", "200", "--processes", "1", "--mutant", mutant) as process:
         finish(process, 250)
@@ -75,5 +75,5 @@ def test_mistakes_are_found(mutant: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.gate
-def test_releases_whose_replies_nobody_waits_for():
+def test_simulation_with_unconfirmed_releases_finds_no_violation():
     assert sum(simulate_unconfirmed(seed).seen["grants"] for seed in range(3)) > 10

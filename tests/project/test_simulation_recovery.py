@@ -34,7 +34,7 @@ def violations(kind, mutant):
             yield str(violation)
 
 
-def test_a_lost_connection_passes_nothing_and_never_ends_while_a_new_one_works():
+def test_silently_lost_connection_drops_traffic_and_stays_open_while_new_ones_work():
     server = Server(World(Random(0)), 20_000, 1.0, True)
     lost = connect(server)
     lost.send(PING)
@@ -65,5 +65,5 @@ def test_a_released_lock_is_free_soon_after_a_fault(kind):
 @pytest.mark.slow
 @pytest.mark.every_combination
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_release_that_is_not_sent_again_is_found(kind):
+def test_simulation_detects_a_release_that_is_not_retried(kind):
     assert any("still have a released token" in text for text in violations(kind, "release-sent-once"))

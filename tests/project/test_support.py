@@ -49,7 +49,7 @@ ERROR = resp.error("ERR no")
     + [reply(x) for x in (b"a\r\nb", [], [1, [b"x", None], "y"], {"a": {"b": 1}}, ["", {}])]
     + [push("invalidate", ["name"]), b"=7\r\ntxt:abc\r\n", b"~1\r\n:1\r\n", b"|1\r\n+a\r\n:1\r\n+OK\r\n"],
 )
-def test_reply_has_its_length_only_when_it_is_whole(data: bytes) -> None:
+def test_reply_length_is_none_until_the_reply_is_complete(data: bytes) -> None:
     assert [reply_length(data[:end]) for end in range(len(data))] == [None] * len(data)
     assert reply_length(data) == reply_length(data + b":1\r\n") == len(data)
     assert reply_length(b"xx" + data, 2) == len(data) + 2
@@ -62,13 +62,13 @@ def test_command_is_parsed_only_when_it_is_whole() -> None:
 
 
 @pytest.mark.parametrize("data", [b"PING\r\n", b"*1\r\n:1\r\n", b"*x\r\n", b"\0"])
-def test_what_is_not_a_command_is_an_error(data: bytes) -> None:
+def test_parse_command_rejects_malformed_input(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         parse_command(data)
 
 
 @pytest.mark.parametrize("data", [b"\x16\x03\x01", b"$x\r\n", b"*1\r\nhello"])
-def test_what_is_not_a_reply_is_an_error(data: bytes) -> None:
+def test_reply_length_rejects_malformed_input(data: bytes) -> None:
     with pytest.raises(ProtocolError):
         reply_length(data)
 
@@ -76,7 +76,7 @@ def test_what_is_not_a_reply_is_an_error(data: bytes) -> None:
 # ScriptedNode
 
 
-def test_script_expects_and_sends() -> None:
+def test_scripted_node_matches_commands_sends_replies_and_records_requests() -> None:
     script = [
         expect(["SET", "name", ANY, "PX", 1000]),
         send(OK),
@@ -117,17 +117,17 @@ def test_bytewise_reply_arrives_byte_by_byte() -> None:
 
 
 def test_a_script_can_notify_the_test_and_wait_for_it() -> None:
-    asked, go = threading.Event(), threading.Event()
-    with ScriptedNode([expect(), tell(asked), wait(go), sleep(0.001), send(OK)]) as node:
+    asked, proceed = threading.Event(), threading.Event()
+    with ScriptedNode([expect(), tell(asked), wait(proceed), sleep(0.001), send(OK)]) as node:
         with Client(node) as client:
             client.socket.sendall(PING)
             assert asked.wait(5 * SLACK)
             assert client.is_silent(0.02)
-            go.set()
+            proceed.set()
             assert client.read() == OK
 
 
-def test_connection_ends_in_three_ways() -> None:
+def test_script_can_close_reset_or_half_close_a_connection() -> None:
     scripts = (
         [expect(), hang_up()],
         [expect(), reset()],
@@ -144,7 +144,7 @@ def test_connection_ends_in_three_ways() -> None:
             half.socket.sendall(command("LATE"))
 
 
-def test_test_can_act_on_a_connection_itself() -> None:
+def test_scripted_connection_can_be_controlled_directly_by_the_test() -> None:
     with ScriptedNode([expect(), ignore_rest()]) as node, Client(node) as client:
         client.socket.sendall(PING)
         eventually(lambda: node.received("PING"))
@@ -156,13 +156,13 @@ def test_test_can_act_on_a_connection_itself() -> None:
         assert client.is_reset()
 
 
-def test_answer_function_serves_many_connections_at_once() -> None:
-    go = threading.Event()
+def test_reply_callback_serves_concurrent_connections() -> None:
+    proceed = threading.Event()
 
     def answer(argv: tuple[bytes, ...]) -> bytes | Step | None:
         match argv:
             case (b"SET", b"late", *_):
-                return wait(go)
+                return wait(proceed)
             case (b"SET", *_):
                 return OK
             case (b"EVIL",):
@@ -179,12 +179,12 @@ def test_answer_function_serves_many_connections_at_once() -> None:
             second.socket.sendall(command("SILENT"))
             assert second.is_silent(0.02)
             assert second.ask("EVIL") == b""
-            go.set()
+            proceed.set()
             assert first.ask("SET", "name", "x") == OK
             assert {one.connection for one in node.received()} == {0, 1}
 
 
-def test_redis_py_can_talk_to_it() -> None:
+def test_redis_py_works_against_a_scripted_node() -> None:
     with ScriptedNode([expect(["GET", "name"]), send(reply("value"))], background=handshake) as node:
         assert raw(node, "GET", "name") == b"value"
     for protocol in (2, 3):
@@ -194,7 +194,7 @@ def test_redis_py_can_talk_to_it() -> None:
             client.close()
 
 
-def fails(*scripts: list[Step], talk: Callable[[Client], object], match: str) -> None:
+def assert_script_fails(*scripts: list[Step], talk: Callable[[Client], object], match: str) -> None:
     with pytest.raises(ScriptError, match=match):
         with ScriptedNode(*scripts, timeout=0.1) as node:
             with suppress(ConnectionResetError), Client(node) as client:  # maybe during the connect
@@ -204,23 +204,27 @@ def fails(*scripts: list[Step], talk: Callable[[Client], object], match: str) ->
 
 
 @pytest.mark.slow
-def test_script_that_goes_wrong_fails_the_test() -> None:
+def test_deviation_from_the_script_raises_script_error() -> None:
     def ask(*argv: str) -> Callable[[Client], object]:
         return lambda client: client.socket.sendall(command(*argv))
 
     script = [expect("SET"), send(OK), expect("GET")]
-    fails(script, talk=ask("DEL"), match=r"step 1 of 3, expect\('SET'\): got \(b'DEL',\)")
-    fails(script, talk=ask("SET"), match=r"step 3 of 3, expect\('GET'\): timed out")
-    fails(script, talk=lambda client: client.socket.shutdown(socket.SHUT_WR), match="client ended the conn")
-    fails([expect(PING)], talk=ask("PONG"), match="got b'.*PONG")
-    fails([expect(["A", ANY])], talk=ask("A"), match="got")
-    fails([expect(lambda argv: False)], talk=ask("A"), match="got")
-    fails([expect_end()], talk=ask("A"), match="got")
-    fails([expect()], talk=lambda client: client.socket.sendall(b"garbage"), match="not a RESP command")
-    fails([wait(threading.Event())], talk=ask("A"), match="not set within")
-    fails([expect()], [expect()], talk=ask("A"), match="1 of 2 scripts ended")
-    fails(talk=Client.is_reset, match="scripts for 0 connections")
-    fails([serve(lambda argv: [][0])], talk=ask("A"), match="IndexError")
+    assert_script_fails(script, talk=ask("DEL"), match=r"step 1 of 3, expect\('SET'\): got \(b'DEL',\)")
+    assert_script_fails(script, talk=ask("SET"), match=r"step 3 of 3, expect\('GET'\): timed out")
+    assert_script_fails(
+        script, talk=lambda client: client.socket.shutdown(socket.SHUT_WR), match="client ended the conn"
+    )
+    assert_script_fails([expect(PING)], talk=ask("PONG"), match="got b'.*PONG")
+    assert_script_fails([expect(["A", ANY])], talk=ask("A"), match="got")
+    assert_script_fails([expect(lambda argv: False)], talk=ask("A"), match="got")
+    assert_script_fails([expect_end()], talk=ask("A"), match="got")
+    assert_script_fails(
+        [expect()], talk=lambda client: client.socket.sendall(b"garbage"), match="not a RESP command"
+    )
+    assert_script_fails([wait(threading.Event())], talk=ask("A"), match="not set within")
+    assert_script_fails([expect()], [expect()], talk=ask("A"), match="1 of 2 scripts ended")
+    assert_script_fails(talk=Client.is_reset, match="scripts for 0 connections")
+    assert_script_fails([serve(lambda argv: [][0])], talk=ask("A"), match="IndexError")
 
 
 def test_command_after_the_script_fails_the_test() -> None:
@@ -234,7 +238,7 @@ def test_command_after_the_script_fails_the_test() -> None:
         node._errors.clear()
 
 
-def test_error_of_the_test_goes_before_that_of_the_script() -> None:
+def test_exception_in_the_test_takes_precedence_over_a_script_error() -> None:
     with pytest.raises(ZeroDivisionError), ScriptedNode([expect()]):
         raise ZeroDivisionError
 
@@ -254,7 +258,7 @@ def test_a_closed_scripted_node_leaves_no_threads_or_file_descriptors() -> None:
 # Helpers
 
 
-def test_eventually() -> None:
+def test_eventually_returns_the_first_truthy_value_or_reports_the_last_result() -> None:
     values = iter([0, "", None, "yes"])
     assert eventually(lambda: next(values)) == "yes"
     with pytest.raises(AssertionError, match=r"not within .* s: the thing; at last it was \[\]"):
@@ -267,17 +271,17 @@ def test_eventually() -> None:
         eventually(never, 0.01)
 
 
-def test_counts_see_what_is_open() -> None:
+def test_fd_count_and_thread_count_track_open_resources() -> None:
     fds = fd_count()
     with socket.socket():
         assert fd_count() == fds + 1
-    go = threading.Event()
-    many = [threading.Thread(target=go.wait) for _ in range(20)]
+    proceed = threading.Event()
+    waiting_threads = [threading.Thread(target=proceed.wait) for _ in range(20)]
     threads = thread_count()  # threads of an earlier test may still be counted
-    for thread in many:
+    for thread in waiting_threads:
         thread.start()
     assert thread_count() > threads + 10
-    go.set()
-    for thread in many:
+    proceed.set()
+    for thread in waiting_threads:
         thread.join()
     eventually(lambda: thread_count() <= threads)

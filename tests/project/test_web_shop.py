@@ -1,4 +1,4 @@
-"""The flash sale of examples/web_shop.py: SQLite, the counts and what buyers were told agree."""
+"""The flash sale of examples/web_shop.py: SQLite, the stock counts and the responses to buyers agree."""
 
 from __future__ import annotations
 
@@ -65,28 +65,30 @@ def paid_back():
 
 @pytest.fixture
 def post(shop, url, paid_back):
-    """Calls the shop's application without HTTP. Carts last ten minutes; what is paid back is noted."""
+    """A function that calls the shop's application without HTTP. Carts last ten minutes; refunds are
+    recorded.
+    """
     shop.shop.__globals__.update(TTL=600, pay_back=paid_back.add)
     application = shop.shop(url)
 
     def post(path, **form):
-        answer = b"try again"
-        while answer == b"try again":
+        response = b"try again"
+        while response == b"try again":
             request = {"PATH_INFO": path, "wsgi.input": io.StringIO(json.dumps(form))}
-            [answer] = application(request, lambda status, headers: None)
-        return answer.decode()
+            [response] = application(request, lambda status, headers: None)
+        return response.decode()
 
     return post
 
 
-def owned_by_sqlite(database):
+def owned_in_sqlite(database):
     """The chairs that each order has bought and not returned."""
     query = "SELECT order_id, SUM(quantity) FROM changes WHERE event = ? GROUP BY order_id"
     sold, returned = (Counter(dict(database.execute(query, [event]))) for event in ("confirm", "refund"))
     return sold - returned
 
 
-def for_sale_by_sqlite(database):
+def available_in_sqlite(database):
     return database.execute("SELECT SUM(change) FROM changes").fetchone()[0]
 
 
@@ -98,28 +100,28 @@ def test_the_database_the_counts_and_the_buyers_agree(shop, url, client, databas
             id for (id,) in database.execute("SELECT order_id FROM changes WHERE event = ?", [event])
         )
 
-    def answered(answer):
-        return sorted(order for order, answers in buyers.told.items() if answer in answers)
+    def orders_with_response(response):
+        return sorted(order for order, responses in buyers.told.items() if response in responses)
 
-    assert all(map(answered, ["released", "ignored", "over the limit", "sold out"]))
-    assert logged("reserve") == answered("reserved")
-    assert logged("change") == answered("changed")
-    assert logged("confirm") == answered("paid")
-    assert logged("release") == answered("released")
-    assert logged("refund") == answered("returned") == ["couple"]
+    assert all(map(orders_with_response, ["released", "ignored", "over the limit", "sold out"]))
+    assert logged("reserve") == orders_with_response("reserved")
+    assert logged("change") == orders_with_response("changed")
+    assert logged("confirm") == orders_with_response("paid")
+    assert logged("release") == orders_with_response("released")
+    assert logged("refund") == orders_with_response("returned") == ["couple"]
     assert logged("set") == ["recount-1"]
     assert {buyers.told[f"abandoned-{number}"][-1] for number in range(10)} == {"paid back"}
 
-    assert owned_by_sqlite(database) == buyers.owned
+    assert owned_in_sqlite(database) == buyers.owned
     assert buyers.owned.total() == shop.CHAIRS - shop.BROKEN  # so the abandoned chairs were sold again
-    assert for_sale_by_sqlite(database) == int(client.get("stock:chair")) == 0
+    assert available_in_sqlite(database) == int(client.get("stock:chair")) == 0
     assert [(id,) for id, _ in client.xrange(shop.LOG)] == database.execute(
         "SELECT * FROM position"
     ).fetchall()
 
 
 @pytest.mark.parametrize(
-    ("webhooks", "answers", "kept"),
+    ("webhooks", "responses", "sold"),
     [
         ("paid paid", ["paid", "paid"], 2),
         ("paid failed paid", ["paid", "ignored", "paid"], 2),
@@ -129,23 +131,25 @@ def test_the_database_the_counts_and_the_buyers_agree(shop, url, client, databas
         ("returned paid returned", ["does not match the order", "paid", "returned"], 1),
     ],
 )
-def test_webhooks_in_a_given_order(shop, stock, post, paid_back, webhooks, answers, kept):
+def test_repeated_or_reordered_webhooks_give_the_right_responses_and_counts(
+    shop, stock, post, paid_back, webhooks, responses, sold
+):
     post("/reserve", order="order", customer="ann")
     post("/change", order="order", chairs=2)
     forms = {"paid": {}, "failed": {}, "returned": {"parcel": "parcel", "chairs": 1}}
 
-    assert [post(f"/{name}", order="order", **forms[name]) for name in webhooks.split()] == answers
-    assert stock.counts(["chair"]) == {"chair": (shop.CHAIRS - kept, 0)}
-    assert bool(paid_back) == ("paid back" in answers)
+    assert [post(f"/{name}", order="order", **forms[name]) for name in webhooks.split()] == responses
+    assert stock.counts(["chair"]) == {"chair": (shop.CHAIRS - sold, 0)}
+    assert bool(paid_back) == ("paid back" in responses)
 
 
-def test_the_payment_of_a_forgotten_order_is_not_paid_back(post, paid_back):
+def test_payment_for_an_unknown_order_is_not_refunded(post, paid_back):
     assert post("/paid", order="forgotten") == "unknown"
     assert not paid_back
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_webhooks_race_with_each_other_with_buyers_and_with_a_recount(
+def test_counts_stay_consistent_when_webhooks_race_with_buyers_and_a_recount(
     shop, stock, post, paid_back, client, database, seed
 ):
     orders = [f"order-{number}" for number in range(20)]
@@ -161,25 +165,27 @@ def test_webhooks_race_with_each_other_with_buyers_and_with_a_recount(
 
     with ThreadPoolExecutor(16) as pool:
         sent = [(form.get("order"), pool.submit(post, path, **form)) for path, form in requests]
-        told = {(order, answer.result(60 * SLACK)) for order, answer in sent}
+        outcomes = {(order, response.result(60 * SLACK)) for order, response in sent}
     database.executescript(shop.SCHEMA)
     while shop.copy_log(client, database):
         pass
 
-    owned = Counter({order: 2 - ((order, "returned") in told) for order in orders if (order, "paid") in told})
+    owned = Counter(
+        {order: 2 - ((order, "returned") in outcomes) for order in orders if (order, "paid") in outcomes}
+    )
     assert owned
     assert paid_back
     assert paid_back == {*orders} - {*owned}  # each payer has either chairs or money
     assert +Counter({order: stock.order(order).cart.get("chair", 0) for order in orders}) == owned
-    assert owned_by_sqlite(database) == owned
+    assert owned_in_sqlite(database) == owned
 
     [(recounted,)] = database.execute("SELECT rowid FROM changes WHERE event = 'set'")
     query = "SELECT event, SUM(quantity) FROM changes WHERE rowid > ? GROUP BY event"
     since = Counter(dict(database.execute(query, [recounted])))
-    reserved = sum(answer == "reserved" for _, answer in told)
+    reserved = sum(response == "reserved" for _, response in outcomes)
     for_sale = 30 - since["confirm"] + since["refund"] - reserved
     assert stock.counts(["chair"])["chair"].reserved == reserved
-    assert for_sale_by_sqlite(database) == int(client.get("stock:chair")) == for_sale
+    assert available_in_sqlite(database) == int(client.get("stock:chair")) == for_sale
 
 
 @pytest.mark.parametrize("crash", ["before the commit", "before the trim"])
@@ -208,7 +214,7 @@ def test_a_worker_that_crashes_copies_each_entry_once(shop, url, client, databas
 
 @pytest.mark.parametrize("command", ["XREAD", "XTRIM"])
 @pytest.mark.parametrize("then", ["reset", "silence"])
-def test_the_worker_goes_on_after_a_lost_connection(shop, url, database, command, then):
+def test_log_worker_resumes_after_a_lost_connection(shop, url, database, command, then):
     stock = redbolt.Stock(url, log=shop.LOG, node_timeout=60)
     database.executescript(shop.SCHEMA)
     for quantity in (1, 2, 3):

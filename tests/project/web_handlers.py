@@ -1,7 +1,7 @@
 """Sends requests to one web recipe or example while its lock fails, and prints the statuses and the sales.
 
 Django's settings are global, so each handler needs its own process:
-``python -m tests.project.web_handlers HANDLER SCENE FOLDER``.
+``python -m tests.project.web_handlers HANDLER SCENARIO FOLDER``.
 """
 
 import asyncio
@@ -95,7 +95,7 @@ def asgi(app, method, path, **options):
     return request
 
 
-def example(name):
+def read_example(name):
     return (ROOT / "examples" / name).read_text()
 
 
@@ -139,7 +139,7 @@ def django_rate_limit(shop):
 
 
 def django_pay_example(shop):
-    names = shop.load(example("django_pay.py"), "charged.append(order)")
+    names = shop.load(read_example("django_pay.py"), "charged.append(order)")
     names["servers"].append(shop.node.url)
     return shop.django(names["pay"], order=17)
 
@@ -157,14 +157,14 @@ def fastapi_dependency(shop):
 
 def idempotency_key_example(shop):
     shop.lock_options += ", timeout=2"  # the function tries to store its result until the lease ends
-    app = shop.load(example("idempotency_key.py"), "charges.append(")["app"]
+    app = shop.load(read_example("idempotency_key.py"), "charges.append(")["app"]
     app.state.redis = shop.node.url
     return asgi(app, "POST", "/accounts/7/payments", json={"cents": 1}, headers={"Idempotency-Key": "1"})
 
 
 def locked_stream_example(shop):
     os.environ["SHOP_REDIS"] = shop.node.url
-    return asgi(shop.load(example("locked_stream.py"), "yield from")["app"], "GET", "/ann/chat/1")
+    return asgi(shop.load(read_example("locked_stream.py"), "yield from")["app"], "GET", "/ann/chat/1")
 
 
 def plain_wsgi(shop):
@@ -192,10 +192,10 @@ def lost_lease(shop, handler):
     return [handler(shop)()]
 
 
-def main(handler, scene, folder):
+def main(handler, scenario, folder):
     with LocalNodes() as (node,):
         shop = Shop(node, folder)
-        statuses = globals()[scene](shop, globals()[handler])
+        statuses = globals()[scenario](shop, globals()[handler])
         print(json.dumps({"statuses": statuses, "sales": len(shop.query("SELECT * FROM orders"))}))
 
 

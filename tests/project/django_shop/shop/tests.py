@@ -28,7 +28,7 @@ class ShopTests(SimpleTestCase):
             charges = {response.json()["charge"] for response in pool.map(pay, [4200] * 16)}
         assert len(charges) == self.card.call_count == 1
 
-    def test_another_amount_is_refused(self):
+    def test_same_idempotency_key_with_another_amount_is_refused(self):
         assert [pay(cents).status_code for cents in (100, 200)] == [200, 422]
 
     def test_two_schedulers_send_one_report(self):

@@ -1,4 +1,6 @@
-"""`make test-long` runs all stages and sums them up, and GitHub runs our own scripts."""
+"""`make test-long` runs and summarises all stages, and the GitHub workflows call the project's own
+scripts.
+"""
 
 import json
 import os
@@ -42,7 +44,7 @@ def stages(tmp_path, monkeypatch):
     ]
 
 
-def test_all_stages_run_and_the_summary_tells_safety_from_time(stages, capfd):
+def test_all_stages_run_and_the_summary_separates_safety_and_timing_failures(stages, capfd):
     assert main([], stages) == 1
     progress, summary = capfd.readouterr().out.split("==== summary ====")
     assert "stage 4 of 4: last (2 failed so far) ====\nall is well" in progress
@@ -55,7 +57,7 @@ def test_all_stages_run_and_the_summary_tells_safety_from_time(stages, capfd):
     assert subprocess.check_output(command, shell=True, text=True, env={"PATH": os.environ["PATH"]}) == CASE
 
 
-def test_a_stage_can_be_run_singly(stages, capfd):
+def test_stage_can_be_selected_by_name(stages, capfd):
     assert main(["last"], stages) == 0
     with pytest.raises(SystemExit):
         main(["lats"], stages)
@@ -75,14 +77,14 @@ def test_make_bench_does_not_install_the_test_dependencies():
     assert re.findall(r"--group (\w+)", printed) == ["build", "bench"]
 
 
-def test_each_stage_is_a_target():
+def test_each_stage_is_a_make_target():
     assert {stage.arguments.split()[0] for stage in STAGES} <= set(
         project.makefile_interface(ROOT)["targets"]
     )
 
 
 @pytest.mark.parametrize("workflow", ["ci", "long"])
-def test_github_runs_our_scripts_on_the_whole_history(workflow):
+def test_github_jobs_run_the_project_scripts_on_a_full_clone(workflow):
     jobs = yaml.safe_load((ROOT / f".github/workflows/{workflow}.yml").read_text())["jobs"]
     for job in jobs.values():
         assert job["steps"][0]["with"]["fetch-depth"] == 0

@@ -1,4 +1,4 @@
-"""A name that is imported on its first use costs nothing on later ones."""
+"""A lazy export is imported on its first use, and cached for later uses."""
 
 from importlib import import_module
 
@@ -9,7 +9,7 @@ import redbolt.asyncio
 
 
 @pytest.mark.parametrize("package", [redbolt, redbolt.asyncio], ids=lambda package: package.__name__)
-def test_a_late_name_is_imported_once(package, monkeypatch):
+def test_lazy_export_is_imported_only_once(package, monkeypatch):
     imported = []
 
     def counted_import(module):

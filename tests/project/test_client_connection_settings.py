@@ -1,5 +1,5 @@
-"""Connection recipes from a client's own connection class: comparable where possible, immutable, and without
-visible secrets.
+"""The connection settings that a node copies from a client are comparable where possible, immutable, and show
+no secrets.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ class Provider(redis.CredentialProvider):
         return "ann", SECRET
 
 
-def own_client(node: Any, **settings: Any) -> redis.Redis:
+def custom_client(node: Any, **settings: Any) -> redis.Redis:
     pool = redis.ConnectionPool(
         connection_class=UserDefinedConnection, host=node.host, port=node.port, **settings
     )
     return redis.Redis(connection_pool=pool)
 
 
-# ---- recipes ----
+# ---- equality and immutability ----
 
 
 @pytest.mark.slow
@@ -82,7 +82,7 @@ def test_different_clients_do_not_share_their_connections() -> None:
 @pytest.mark.slow
 def test_unhashable_client_options_are_kept_alive() -> None:
     def node() -> Node:
-        return Node.from_client(own_client(Node(), socket_keepalive_options={1: 2}))
+        return Node.from_client(custom_client(Node(), socket_keepalive_options={1: 2}))
 
     nodes = [node() for _ in range(20)]
     gc.collect()
@@ -90,7 +90,7 @@ def test_unhashable_client_options_are_kept_alive() -> None:
 
 
 @pytest.mark.slow
-def test_a_recipe_does_not_change_with_its_client() -> None:
+def test_node_is_unaffected_by_later_changes_to_its_client() -> None:
     client = redis.Redis("example.org", ssl=True)
     node = Node.from_client(client)
     before = hash(node)
@@ -100,16 +100,16 @@ def test_a_recipe_does_not_change_with_its_client() -> None:
     assert node.dialer is not None
     with pytest.raises(AttributeError):
         node.dialer.what = "x"  # type: ignore[misc]
-    for twin in (copy.copy(node), copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
-        assert twin == node
+    for clone in (copy.copy(node), copy.deepcopy(node), pickle.loads(pickle.dumps(node))):
+        assert clone == node
 
 
 @pytest.mark.slow
-def test_one_server_is_not_two_nodes_by_its_recipes() -> None:
+def test_same_server_with_different_connection_settings_is_rejected_as_a_duplicate() -> None:
     for other in (
         "redis://example.org",
         redis.Redis("example.org", ssl=True),
-        own_client(Node("example.org")),
+        custom_client(Node("example.org")),
     ):
         with pytest.raises(ValueError, match="same server is listed twice"):
             RedLock(["rediss://example.org", other], "name")
@@ -119,11 +119,13 @@ def test_one_server_is_not_two_nodes_by_its_recipes() -> None:
 
 
 @pytest.mark.slow
-def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFixture) -> None:
+def test_password_never_appears_in_reprs_errors_or_logs(
+    valkey: LocalNode, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("DEBUG")
-    wrong = {"username": "ann", "password": "seesame-seesame"}
+    wrong_credentials = {"username": "ann", "password": "seesame-seesame"}
     raw(valkey, "ACL", "SETUSER", "ann", "on", f">{SECRET}", "~*", "+@all")
-    client = own_client(valkey, **wrong)
+    client = custom_client(valkey, **wrong_credentials)
     lock = Lock(client, "name")
     texts = [repr(lock), str(redbolt.engine(lock)), repr(lock.nodes), str(lock.nodes[0].dialer)]
     texts += [lock.nodes[0].address, repr(lock._lock_engine), repr(lock.__dict__)]
@@ -137,7 +139,7 @@ def test_no_secret_is_ever_shown(valkey: LocalNode, caplog: pytest.LogCaptureFix
 
 
 @pytest.mark.slow
-def test_a_server_that_repeats_the_password_of_a_provider() -> None:
+def test_provider_password_echoed_by_the_server_is_redacted() -> None:
     echo = error(f"ERR unknown command `AUTH`, with args beginning with: `ann`, `{SECRET}`")
     with ScriptedNode(answer=by_command(AUTH=echo)) as server:
         client = redis.Redis(server.host, server.port, credential_provider=Provider())

@@ -49,23 +49,25 @@ LAYERS = [
 ]
 """From the lowest to the highest layer."""
 
-OPEN_TO_THE_CORE = {*LAYERS[: LAYERS.index("_pure")], "node"}
-UPWARD_FROM_THE_CORE = {
+IMPORTABLE_BY_CORE = {*LAYERS[: LAYERS.index("_pure")], "node"}
+ALLOWED_UPWARD_IMPORTS = {
     "call_sites.pxi": {"_holders"},
     "steps.pxi": {"_waiting", "_holders", "_operations", "lease"},
 }
-"""These files are the native twins of code in higher layers, and import from those inside a function."""
+"""These files are Cython implementations of code in higher layers, and import those layers inside a
+function.
+"""
 
 CYTHON_IMPORT = re.compile(r"^( *)((?:from \S+ )?import (?:\([^)]*\)|[\w., ]+(?=$|#)))", re.MULTILINE)
 
 
-def name_of(path: Path) -> str:
+def module_name(path: Path) -> str:
     parts = path.relative_to(SOURCES.parent).with_suffix("").parts
     return ".".join(parts).removesuffix(".__init__")
 
 
 MODULES = {
-    name_of(path): path
+    module_name(path): path
     for path in SOURCES.rglob("*.py")
     if not path.read_text().startswith('"""Keeps the import path that')  # only `pickle` imports these
 }
@@ -88,7 +90,7 @@ def imports(node: ast.AST, package: str) -> Iterator[str]:
 def graph() -> dict[str, list[str]]:
     """The other modules of the package that each module imports."""
     found = {
-        name: imports(ast.parse(path.read_text()), name_of(path.parent)) for name, path in MODULES.items()
+        name: imports(ast.parse(path.read_text()), module_name(path.parent)) for name, path in MODULES.items()
     }
     return {name: sorted(MODULES.keys() & set(others) - {name}) for name, others in found.items()}
 
@@ -98,12 +100,14 @@ def layer_of(name: str) -> int | None:
     return LAYERS.index(package) if package in LAYERS else None
 
 
-def test_imports_go_downward(graph) -> None:
+def test_no_module_imports_from_a_higher_layer(graph) -> None:
     upward = [
         f"{name} imports {other}"
         for name, others in graph.items()
         for other in others
-        if (here := layer_of(name)) is not None and (there := layer_of(other)) is not None and there > here
+        if (own_layer := layer_of(name)) is not None
+        and (other_layer := layer_of(other)) is not None
+        and other_layer > own_layer
     ]
     assert not upward, "\n".join(upward)
 
@@ -114,13 +118,13 @@ def upward_imports(cython: str) -> Iterator[tuple[str, bool]]:
         for module in imports(ast.parse(statement), "redbolt"):
             package, _, inner = module.partition(".")
             part = inner.partition(".")[0]
-            if package == "redbolt" and part not in OPEN_TO_THE_CORE:
+            if package == "redbolt" and part not in IMPORTABLE_BY_CORE:
                 yield part, bool(indent)
 
 
-def test_the_core_imports_upward_only_where_it_is_listed_and_not_while_it_loads() -> None:
+def test_core_imports_higher_layers_only_lazily_and_only_where_listed() -> None:
     found = {path.name: set(upward_imports(path.read_text())) for path in ROOT.glob("_core/*.p[xy][idx]")}
-    listed = {file: {(part, True) for part in parts} for file, parts in UPWARD_FROM_THE_CORE.items()}
+    listed = {file: {(part, True) for part in parts} for file, parts in ALLOWED_UPWARD_IMPORTS.items()}
     assert {file: upward for file, upward in found.items() if upward} == listed
 
 
@@ -132,7 +136,7 @@ def test_the_core_imports_upward_only_where_it_is_listed_and_not_while_it_loads(
         ("cdef f():\n    from redbolt import (\n        node,\n        lease,\n    )", [("lease", True)]),
     ],
 )
-def test_which_imports_of_the_core_count(cython, expected) -> None:
+def test_cython_import_scanner_reports_only_upward_imports(cython, expected) -> None:
     assert list(upward_imports(cython)) == expected
 
 
@@ -157,5 +161,7 @@ def test_there_is_no_import_cycle(graph) -> None:
         (PURE, "def f():\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
     ],
 )
-def test_which_imports_count(package, source, expected) -> None:
+def test_import_scanner_includes_local_imports_but_not_type_checking_imports(
+    package, source, expected
+) -> None:
     assert list(imports(ast.parse(source), package)) == expected

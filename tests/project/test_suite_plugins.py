@@ -15,7 +15,7 @@ from tests.conformance.lock_types import TYPES
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 
-CASES = """
+TIER_TESTS = """
 engines = pytest.mark.parametrize("engine_kind", ["native", "pure"])
 numbers = pytest.mark.parametrize("number", range(3))
 @engines
@@ -39,7 +39,7 @@ def test_timed(): pass
 def test_gated(engine_kind, number, release): pass
 """
 
-ROWS = """
+INPUT_TESTS = """
 pytestmark = pytest.mark.parametrize("engine_kind", ["native", "pure"])
 table = pytest.mark.parametrize("a, b", [(a, b) for a in range(3) for b in range(3)])
 @table
@@ -59,7 +59,7 @@ def test_slow(engine_kind, a, b): pass
 def test_whole(engine_kind, a, b): pass
 """
 
-PROGRAMS = """
+OPTIONAL_PROGRAM_TESTS = """
 servers = pytest.mark.parametrize("server", ["redis", "valkey"])
 @servers
 @pytest.mark.parametrize("number", range(20))
@@ -71,7 +71,7 @@ def test_whole(server): pass
 def test_marked(): pass
 """
 
-TABLES = """
+PAIRWISE_TESTS = """
 def table(test):
     for name, values in {"engine_kind": ["native", "pure"], "b": [[1], [2], [3]], "c": "xyz"}.items():
         test = pytest.mark.parametrize(name, values, ids=lambda value: value[0])(test)
@@ -84,13 +84,13 @@ def test_whole(engine_kind, b, c): pass
 def test_plain(): pass
 """
 
-SKIPS = """
+SKIPPED_TESTS = """
 def test_first(): pytest.skip("java is not installed")
 def test_second(): pytest.skip("java is not installed")
 def test_third(): pytest.skip("only on Linux")
 """
 
-FAILURES = """
+FAILING_TESTS = """
 import redbolt
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
@@ -162,8 +162,8 @@ def test_unsafe_teardown(is_first, request):
         late()
 """
 
-# The servers forget the first holder of each case, so that a rival gets in. A second attempt would pass.
-RARE_FAULT = """
+# The servers lose the first holder's key in each case, so that a contender gets in. A retry would pass.
+RARE_FAULT_PLUGIN = """
 import pytest
 seen = set()
 def pytest_itemcollected(item):
@@ -180,7 +180,7 @@ def _forgetful_servers(request, _isolate_test, scenario):
     seen.add(request.node.name)
 """
 
-NEIGHBOURS = """
+INTERFERING_TESTS = """
 from pathlib import Path
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
@@ -200,7 +200,7 @@ def test_sensitive():
 """
 
 
-STALLED = """
+STALLED_TEST = """
 from redbolt.local import LocalNodes
 from tests.support.clients import Client
 def seconds(call, *arguments):
@@ -233,9 +233,9 @@ def cases(outcome, output):
 
 def test_the_tiers_run_each_case_once(tmp_path):
     quick, gate, long = (
-        cases("PASSED", run(tmp_path, CASES, tier)) for tier in ("--quick", "--gate", "--long")
+        cases("PASSED", run(tmp_path, TIER_TESTS, tier)) for tier in ("--quick", "--gate", "--long")
     )
-    assert sorted(quick + gate + long) == cases("PASSED", run(tmp_path, CASES))
+    assert sorted(quick + gate + long) == cases("PASSED", run(tmp_path, TIER_TESTS))
     assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
     assert {"pure" in case for case in quick[:2]} == {True, False}
     assert sorted(re.sub(r"-\d", "", case) for case in gate if case.startswith("gated")) == [
@@ -244,8 +244,8 @@ def test_the_tiers_run_each_case_once(tmp_path):
 
 
 def test_ci_runs_each_input_of_a_fast_test_but_samples_the_engines(tmp_path):
-    ran = cases("PASSED", run(tmp_path, ROWS, "--quick", "--gate"))
-    everything = cases("PASSED", run(tmp_path, ROWS))
+    ran = cases("PASSED", run(tmp_path, INPUT_TESTS, "--quick", "--gate"))
+    everything = cases("PASSED", run(tmp_path, INPUT_TESTS))
 
     def inputs(names):
         return {re.sub("native|pure", "", name) for name in names}
@@ -258,9 +258,9 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
     def pairs(names):
         return {pair for name in names for pair in combinations(re.findall(r"\w+", name)[1:], 2)}
 
-    everything = cases("PASSED", run(tmp_path, TABLES))
-    ran = cases("PASSED", run(tmp_path, TABLES, "--quick", "--gate"))
-    ran += cases("PASSED", run(tmp_path, TABLES, "--long", "--pairwise"))
+    everything = cases("PASSED", run(tmp_path, PAIRWISE_TESTS))
+    ran = cases("PASSED", run(tmp_path, PAIRWISE_TESTS, "--quick", "--gate"))
+    ran += cases("PASSED", run(tmp_path, PAIRWISE_TESTS, "--long", "--pairwise"))
     assert len(set(ran)) == len(ran)
 
     thinned = [name for name in ran if name.startswith("thinned")]
@@ -270,32 +270,34 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
 
 
 def test_cases_that_need_an_optional_program_are_not_quick(tmp_path):
-    quick = cases("PASSED", run(tmp_path, PROGRAMS, "--quick"))
-    rest = cases("PASSED", run(tmp_path, PROGRAMS, "--gate", "--long"))
-    assert sorted(quick + rest) == cases("PASSED", run(tmp_path, PROGRAMS))
+    quick = cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS, "--quick"))
+    rest = cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS, "--gate", "--long"))
+    assert sorted(quick + rest) == cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS))
     assert [case.partition("[")[0] for case in quick] == ["sampled", "whole"]
     assert all("valkey" in case for case in quick)
 
 
 def test_skips_are_counted_by_reason(tmp_path):
-    output = run(tmp_path, SKIPS, "-n", "1")
+    output = run(tmp_path, SKIPPED_TESTS, "-n", "1")
     assert re.search(r"= skipped =+\n +2  java is not installed\n +1  only on Linux\n", output)
 
 
 @pytest.mark.parametrize(("in_ci", "failed"), [("true", ["first", "second"]), ("", [])])
 def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, in_ci, failed):
     monkeypatch.setenv("CI", in_ci)
-    output = run(tmp_path, SKIPS, "--quick")
+    output = run(tmp_path, SKIPPED_TESTS, "--quick")
     assert cases("FAILED", output) == failed
     assert f"{3 - len(failed)} skipped" in output
 
 
 @pytest.mark.parametrize(("workers", "option"), [("0", "--long"), ("1", "--retry-timeouts")])
-def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers, option):
-    output = run(tmp_path, FAILURES, option, "-n", workers, f"--failures={tmp_path}/failures")
-    of_time = ["late", "deadline", "unavailable", "lost_as_foreseen", "late_then_lost"]
-    excused = [f"{test}[{failure}]" for test in ("plain", "timed", "forward", "back") for failure in of_time]
-    assert cases("PASSED", output) == sorted([*excused, "forward[lost]"])
+def test_only_timing_failures_are_retried(tmp_path, workers, option):
+    output = run(tmp_path, FAILING_TESTS, option, "-n", workers, f"--failures={tmp_path}/failures")
+    timing_failures = ["late", "deadline", "unavailable", "lost_as_foreseen", "late_then_lost"]
+    retried = [
+        f"{test}[{failure}]" for test in ("plain", "timed", "forward", "back") for failure in timing_failures
+    ]
+    assert cases("PASSED", output) == sorted([*retried, "forward[lost]"])
     assert "skipped" not in output
     assert re.search(r"tried a second time =+\n(.*\n)*.*test_always_late - ", output)
 
@@ -312,22 +314,22 @@ def test_only_checks_of_time_get_a_second_attempt(tmp_path, workers, option):
 
 
 @pytest.mark.parametrize("tier", ["--quick", "--gate"])
-def test_the_gate_gives_no_second_attempt(tmp_path, tier):
+def test_quick_and_gate_tiers_never_retry_a_failed_test(tmp_path, tier):
     marks = "[pytest.mark.slow, pytest.mark.gate, pytest.mark.every_case, pytest.mark.optional]"
-    output = run(tmp_path, f"{FAILURES}\npytestmark = {marks if tier == '--gate' else []}", tier)
+    output = run(tmp_path, f"{FAILING_TESTS}\npytestmark = {marks if tier == '--gate' else []}", tier)
     assert "forward[late]" in cases("FAILED", output)
     assert cases("PASSED", output) == []
 
 
-def test_stalls_stop_the_test_and_its_servers(tmp_path):
-    output = run(tmp_path, STALLED, "-p", "tests.support.stalls", "-n", "1", "--stalls=1")
+def test_stalls_option_pauses_the_test_process_and_its_servers(tmp_path):
+    output = run(tmp_path, STALLED_TEST, "-p", "tests.support.stalls", "-n", "1", "--stalls=1")
     assert cases("PASSED", output) == ["stalled"], output
 
 
-def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(tmp_path, monkeypatch):
-    (tmp_path / "rare_fault.py").write_text(RARE_FAULT)
+def test_mutual_exclusion_failure_is_not_retried_for_any_lock_type(tmp_path, monkeypatch):
+    (tmp_path / "rare_fault.py").write_text(RARE_FAULT_PLUGIN)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    rule = "tests/conformance/test_conformance.py::test_lock_is_held_inside_a_block_and_free_afterwards"
+    node_id = "tests/conformance/test_conformance.py::test_lock_is_held_inside_a_block_and_free_afterwards"
     command = [
         sys.executable,
         "-m",
@@ -338,7 +340,7 @@ def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(t
         "-k",
         "valkeys",
         "--tb=line",
-        rule,
+        node_id,
     ]
     ran = subprocess.run([*command, "-m", "every_case"], cwd=ROOT, capture_output=True, text=True)
 
@@ -348,7 +350,7 @@ def test_a_fault_of_exclusion_in_the_first_attempt_fails_the_run_for_each_type(t
     assert ran.returncode == 1
 
 
-def test_a_second_attempt_runs_alone(tmp_path):
-    output = run(tmp_path, NEIGHBOURS, "--long", "-n", "2")
+def test_retried_test_runs_while_no_other_test_runs(tmp_path):
+    output = run(tmp_path, INTERFERING_TESTS, "--long", "-n", "2")
     assert cases("PASSED", output) == ["noisy", "sensitive"]
     assert "tried a second time" in output

@@ -11,8 +11,11 @@ from redbolt._holders.fields import LEASE_FIELDS
 from redbolt.lease import Lease, State
 
 SOURCES = Path(redbolt.__file__).parent
-SETTABLE = {*LEASE_FIELDS, *[name for name, value in vars(Lease).items() if getattr(value, "fset", None)]}
-OF_OTHER_CLASSES = {
+SETTABLE_FIELDS = {
+    *LEASE_FIELDS,
+    *[name for name, value in vars(Lease).items() if getattr(value, "fset", None)],
+}
+FALSE_POSITIVES = {
     ("_admin/redis_locks.py", "held.holds"),
     ("_base/process.py", "values.value"),
     ("_limiter/base.py", "other._lock"),
@@ -23,17 +26,17 @@ OF_OTHER_CLASSES = {
     ("_transaction/commit.py", "error.key"),
     ("_zookeeper/recipe.py", "contender.fence"),
 }
-"""Fields that only have the same name as one of a `Lease`."""
+"""Fields of other classes that have the same name as a field of `Lease`."""
 
 
 def foreign_writes(source):
-    """The targets of the statements that change such a field of another object than ``self``."""
+    """Return the assignment targets that are a lease field of an object other than ``self``."""
     return [
         ast.unparse(node)
         for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Attribute)
         and not isinstance(node.ctx, ast.Load)
-        and node.attr in SETTABLE
+        and node.attr in SETTABLE_FIELDS
         and ast.unparse(node.value) != "self"
     ]
 
@@ -46,7 +49,7 @@ def test_no_other_module_assigns_a_field_of_a_lease():
         for target in foreign_writes(path.read_text())
     }
 
-    assert found == OF_OTHER_CLASSES
+    assert found == FALSE_POSITIVES
 
 
 @pytest.mark.parametrize(
@@ -59,7 +62,7 @@ def test_no_other_module_assigns_a_field_of_a_lease():
         ("self.count = lease.count", []),
     ],
 )
-def test_which_statements_count(source, expected):
+def test_assignment_scanner_finds_lease_field_writes_except_on_self(source, expected):
     assert foreign_writes(source) == expected
 
 

@@ -1,4 +1,4 @@
-"""Each web recipe and example answers what its database says, also when the lock fails."""
+"""The response of each web recipe and example matches its database, even if the lock fails."""
 
 import json
 import subprocess
@@ -26,36 +26,40 @@ WITHOUT_TRANSACTION = [
 OTHERS = ["django_rate_limit", "idempotency_key_example", "locked_stream_example"]
 
 
-def play(handler, scene, folder):
-    command = [sys.executable, "-m", "tests.project.web_handlers", handler, scene, folder]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout.splitlines()[-1])
+def run_scenario(handler, scenario, folder):
+    command = [sys.executable, "-m", "tests.project.web_handlers", handler, scenario, folder]
+    result = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout.splitlines()[-1])
 
 
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("handler", WITH_TRANSACTION + WITHOUT_TRANSACTION + OTHERS)
 def test_if_redis_dies_during_a_sale_its_buyer_gets_200_and_the_next_buyer_503(handler, tmp_path):
-    assert play(handler, "outage", tmp_path) == {"statuses": [200, 503], "sales": 1}
+    assert run_scenario(handler, "outage", tmp_path) == {"statuses": [200, 503], "sales": 1}
 
 
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("handler", WITH_TRANSACTION)
 def test_a_lease_that_is_lost_before_the_commit_rolls_back_and_answers_503(handler, tmp_path):
-    assert play(handler, "lost_lease", tmp_path) == {"statuses": [503], "sales": 0}
+    assert run_scenario(handler, "lost_lease", tmp_path) == {"statuses": [503], "sales": 0}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("handler", WITHOUT_TRANSACTION)
 def test_a_lease_that_is_lost_after_the_commit_answers_200(handler, tmp_path):
-    assert play(handler, "lost_lease", tmp_path) == {"statuses": [200], "sales": 1}
+    assert run_scenario(handler, "lost_lease", tmp_path) == {"statuses": [200], "sales": 1}
 
 
 @pytest.fixture
 def session_recipe(valkey, tmp_path):
-    """A shop, and the names of the FastAPI recipe. It calls ``during_sale`` between its read and write."""
+    """A shop, and the globals of the FastAPI recipe, which calls ``during_sale`` between its read
+    and write.
+    """
     shop = Shop(valkey, tmp_path)
     shop.lock_options = f"blocking_timeout={5 * SLACK}"
     shop.query("UPDATE items SET available = 1")
@@ -67,8 +71,8 @@ def session_recipe(valkey, tmp_path):
 
 def buy(names):
     for session in names["get_session"]():
-        answer = names["buy"]("chair", session)
-    return answer
+        response = names["buy"]("chair", session)
+    return response
 
 
 def test_the_fastapi_recipe_sells_the_last_item_once_on_any_sqlalchemy(session_recipe):
