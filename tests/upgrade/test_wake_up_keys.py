@@ -22,6 +22,11 @@ LONG_TIMEOUTS = {
     "redbolt._waiting.pipelined_acquire._POP_SECONDS": b"60",
 }
 """Keep the lock on its contended path, and the waiter blocked until its wake-up key is signalled."""
+OLD_LONG_TIMEOUTS = {
+    path.replace("contended_fast_path", "hot_turn").replace("pipelined_acquire", "doors"): value
+    for path, value in LONG_TIMEOUTS.items()
+}
+"""The same, with the module names of releases up to 0.7.0."""
 
 DUMP_SCRIPT = """
 import pickle, sys
@@ -87,7 +92,7 @@ def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
 
 def test_new_holder_wakes_old_waiter(release, valkey):
     with OldProcess(release) as old, QueueFront(valkey.url, NAME) as front:
-        for path, value in LONG_TIMEOUTS.items():
+        for path, value in OLD_LONG_TIMEOUTS.items():
             old.create("unittest.mock.patch", path, value).start()
 
         check_wakes_on_both_keys(front, old.create("redbolt.Lock", valkey.url, NAME))
