@@ -78,7 +78,7 @@ cdef void track_on_node(
     node_timeout_ns = quorum_timeout_ns(node_timeout_ns, timeout_for(e, cs, node_timeout_ns, now))
     expire_features(node, now)
     pthread_mutex_lock(&conn.mutex)
-    conn.batch_state = 1
+    conn.batch_state = BATCH_OPEN
     if conn.state == READY:
         conn_check_health(e, cs, conn, rb_now_ns(), node_timeout_ns)
     if conn.state == CLOSED and lacks_tracking(node, cs.kind):

@@ -5,7 +5,7 @@
 cdef inline bint can_share_confirmation(const Request* r, const Connection* conn) noexcept nogil:
     """Return whether the request ends with a WAIT and the connection buffers its output until the next flush.
     """
-    if not r.min_replicas or r.loop_request == NULL or not conn.batch_state:
+    if not r.min_replicas or r.loop_request == NULL or conn.batch_state == NOT_BATCHING:
         return False
     return conn.tls == NULL or rb_tls_is_open(conn.tls)
 

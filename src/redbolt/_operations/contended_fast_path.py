@@ -19,7 +19,7 @@ from typing import Final, TypeAlias
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._clients.server_identity import aliases
 from redbolt._engine import Votes
-from redbolt._engine.contract import MESSAGE
+from redbolt._engine.contract import EVENT_TYPE, EVENT_VALUE, MESSAGE
 from redbolt._engine.drivers import Attempt, Operation, Wait
 from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._operations.acquisition import Acquisition
@@ -298,7 +298,11 @@ def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
     """
     events = listener.events
     key_number = b""
-    while events and events[0][0] == MESSAGE and len(parts := events.pop(0)[3].split(b" ")) > 2:
+    while (
+        events
+        and events[0][EVENT_TYPE] == MESSAGE
+        and len(parts := events.pop(0)[EVENT_VALUE].split(b" ")) > 2
+    ):
         if parts[1] != NEXT:
             is_reserved = parts[1] == b"reserved"  # a reservation can be handled without reading the clock
             ticket.apply_status(queue, parts[1], parts[2], 0 if is_reserved else now_ns())

@@ -101,7 +101,7 @@ def require_lease(lock: RedisLock, lease: Lease | None, verb: str) -> Lease:
 def _not_held_reason(lock: RedisLock) -> str:
     caller = lock._current_caller()
     layout = lock._lock_layout
-    is_always_per_caller = layout.is_reentrant or layout.read_write_mode  # these refuse thread_local=False
+    is_always_per_caller = layout.is_reentrant or layout.is_read_write  # these refuse thread_local=False
     if layout.is_shared and lock._is_per_caller and not is_always_per_caller:
         return (
             f"it is not held by this caller; if another {caller.noun} acquires the permits, share one"

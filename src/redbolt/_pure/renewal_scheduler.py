@@ -21,9 +21,9 @@ from redbolt._base.system import select
 from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._pure.connection import CLOSED_BY_APPLICATION, HANDSHAKE, MAX_BACKLOG, READY, Connection
 from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.renewal import CANCELLED_FAULT, Renewal, RenewalRequest, RestoreRequest
+from redbolt._pure.renewal import CANCELLED_FAULT, VALID_UNTIL_NS, Renewal, RenewalRequest, RestoreRequest
 from redbolt._pure.request import LATE_UNDO, Request, undo_for
-from redbolt._pure.resp import PREPARED, NodeResult, PreparedCommand
+from redbolt._pure.resp import PREPARED, RESULT_TEXT, RESULT_VOTE, NodeResult, PreparedCommand
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import TTL
 from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, WAITING, YES, renewal_backoff_ns, verdict
@@ -48,6 +48,10 @@ _PENDING_WRITE_FAULT: Final[NodeResult] = (FAULT, 0, "an earlier write of the to
 
 
 _HeapEntry: TypeAlias = "tuple[int, int, weakref.ref[Renewal]]"
+
+# The entries of both heaps are (due time, sequence number, renewal or request).
+_DUE_NS: Final = 0
+_REQUEST: Final = 2
 
 
 class RenewalScheduler:
@@ -259,7 +263,9 @@ class RenewalScheduler:
         if renewal is None or conn.state != READY:
             return False
         try:
-            if not self._begin_processing(renewal) or now_ns() >= min(deadline_ns, renewal.validity[2]):
+            if not self._begin_processing(renewal) or now_ns() >= min(
+                deadline_ns, renewal.validity[VALID_UNTIL_NS]
+            ):
                 return False
             conn.send_command(request, variant, request.command.packers[variant](request.arguments))
             return True
@@ -333,7 +339,7 @@ class RenewalScheduler:
         while heap and len(due) < _MAX_BATCH:
             renewal = self._lease_of(heap[0])
             if renewal is not None:
-                if heap[0][0] - renewal.slack_ns > now:
+                if heap[0][_DUE_NS] - renewal.slack_ns > now:
                     break
                 due.append(renewal)
             heappop(heap)
@@ -466,7 +472,7 @@ class RenewalScheduler:
             if (
                 renewal is None
                 or not self._begin_processing(renewal)
-                or now >= min(request.deadline_ns, renewal.validity[2])
+                or now >= min(request.deadline_ns, renewal.validity[VALID_UNTIL_NS])
                 or request.verdict not in (WAITING, GRANTED)
             ):
                 request.count_vote(index, CANCELLED_FAULT)
@@ -495,7 +501,7 @@ class RenewalScheduler:
     def _count_votes(self, request: RenewalRequest, renewal: Renewal) -> None:
         now = now_ns()
         for node, result in zip(self._pool.nodes, request.results, strict=True):
-            if result is not None and result[0] == YES:
+            if result is not None and result[RESULT_VOTE] == YES:
                 renewal.maybe_written |= 1 << node.index
         if request.verdict == WAITING:
             outcome = verdict(
@@ -516,7 +522,11 @@ class RenewalScheduler:
                 self._cancel_unsent(request)
         if request.verdict == GRANTED and not renewal.lost and renewal.restore is not None:
             for node, result in zip(self._pool.nodes, request.results, strict=True):
-                if result is not None and result[0] == NO and not request.restored >> node.index & 1:
+                if (
+                    result is not None
+                    and result[RESULT_VOTE] == NO
+                    and not request.restored >> node.index & 1
+                ):
                     request.restored |= 1 << node.index
                     self._restore(renewal, renewal.restore, request, node.index)
 
@@ -542,7 +552,11 @@ class RenewalScheduler:
         if request.sent:  # a node may still execute this renewal, even after later ones
             renewal.note_unanswered(request.length_ms * _MS - renewal.settings.drift_ns)
         for node, result in zip(self._pool.nodes, request.results, strict=True):
-            if result is not None and result[2].startswith("ASK ") and node.config.discovery is not None:
+            if (
+                result is not None
+                and result[RESULT_TEXT].startswith("ASK ")
+                and node.config.discovery is not None
+            ):
                 node.resolver.refresh()  # this makes `Cluster` take over renewing the migrating key
         renewal.failed += 1
         backoff_ns = renewal_backoff_ns(renewal.failures, renewal.lease_ms)
@@ -571,7 +585,7 @@ class RenewalScheduler:
             return
         left = renewal.maybe_written
         for index, result in enumerate(request.results):
-            if result is not None and result[0] == NO:
+            if result is not None and result[RESULT_VOTE] == NO:
                 left &= ~(1 << index)
         if left:
             pending_undo = undo_for(renewal.restore, (renewal.key, renewal.token))
@@ -588,7 +602,7 @@ class RenewalScheduler:
         ttl_ms = (request.started_ns - now) // _MS + request.length_ms
         if conn is None or conn.state != READY or conn.node.unresponsive:
             return
-        if ttl_ms <= 0 or now >= min(request.deadline_ns, renewal.validity[2]):
+        if ttl_ms <= 0 or now >= min(request.deadline_ns, renewal.validity[VALID_UNTIL_NS]):
             return
         restoring = RestoreRequest(renewal, restore, now, ttl_ms)
         variant = conn.node.variants[restore.index]
@@ -601,7 +615,7 @@ class RenewalScheduler:
     def _time_out_requests(self) -> None:
         """Count a fault for each node that has not answered a request in time."""
         requests, now = self._requests, now_ns()
-        while requests and (requests[0][2].closed or requests[0][0] <= now):
+        while requests and (requests[0][_REQUEST].closed or requests[0][_DUE_NS] <= now):
             _, _, request = heappop(requests)
             if request.closed:
                 continue
@@ -722,12 +736,12 @@ class RenewalScheduler:
         heap, requests, now = self._heap, self._requests, now_ns()
         while heap and self._lease_of(heap[0]) is None:
             heappop(heap)
-        while requests and requests[0][2].closed:
+        while requests and requests[0][_REQUEST].closed:
             heappop(requests)
         if requests:
-            self._schedule_run(requests[0][0])
+            self._schedule_run(requests[0][_DUE_NS])
         if heap:
-            when_ns = heap[0][0]
+            when_ns = heap[0][_DUE_NS]
             self._schedule_run(max(when_ns, now + _MS) if self._is_throttled else when_ns)
         if self._leases:
             self._schedule_run(now + _CHECK_AGAIN_NS)

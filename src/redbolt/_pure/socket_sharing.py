@@ -110,7 +110,7 @@ class SocketSharing:
         """
         while len(self.spares) > keep:
             try:
-                since_ns = self.spares[0][1]
+                _, since_ns = self.spares[0]
                 if since_ns > unused_since_ns:
                     return since_ns
                 spare, _ = self.spares.popleft()

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from types import MethodType
-from typing import Any
+from typing import Any, Final
 
 from redbolt._base import events
 from redbolt._base.arguments import Seconds
@@ -40,6 +40,8 @@ __all__ = ["SessionLock", "hold_count"]
 
 # The claims that callers hold through any lock object, keyed by (lock identity, owner, kind).
 _claims: weakref.WeakValueDictionary[tuple[object, int, str], Claim] = weakref.WeakValueDictionary()
+_IDENTITY: Final = 0
+_KIND: Final = 2
 
 
 class SessionLock(SessionBase):
@@ -359,14 +361,14 @@ def _holders_of(lock: SessionLock) -> list[tuple[int, int]]:
     """Return an id for each valid claim that this process has on a lock."""
     identity = lock._lock_identity
     refs: list[Any] = _claims.valuerefs()  # copy atomically, since other threads may change the dictionary
-    claims = [ref() for ref in refs if ref.key[0] == identity]
+    claims = [ref() for ref in refs if ref.key[_IDENTITY] == identity]
     return [(claim.owner, claim.acquired_ns) for claim in claims if claim is not None and claim.held]
 
 
 def _all_claims() -> list[Claim]:
     """Return the claims that belong to a thread or task of this process, without semaphore permits."""
     refs: list[Any] = _claims.valuerefs()
-    return [claim for ref in refs if ref.key[2] not in ("", "permit") and (claim := ref()) is not None]
+    return [claim for ref in refs if ref.key[_KIND] not in ("", "permit") and (claim := ref()) is not None]
 
 
 lease_sources.append(_all_claims)

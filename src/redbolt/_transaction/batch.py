@@ -22,6 +22,8 @@ from redbolt._transaction.commands import (
     DELETE,
     GET,
     HGET,
+    ITEM_COMMAND,
+    ITEM_KEY,
     MAX_BYTES,
     PTTL,
     SISMEMBER,
@@ -148,13 +150,13 @@ class Batch:
         size = 0
         self._items_from_batch = []
         for item in call.items:
-            if item[0] is PTTL:
+            if item[ITEM_COMMAND] is PTTL:
                 if item in stored:
                     data[item] = stored[item]
                 continue
 
-            data_type = self._data_types.get(item[1])
-            if data_type is not None and data_type is not item[0]:
+            data_type = self._data_types.get(item[ITEM_KEY])
+            if data_type is not None and data_type is not item[ITEM_COMMAND]:
                 return None
             value = UNCHANGED if data_type is None else self.changes.effect_on(item)
             if value is UNCHANGED:

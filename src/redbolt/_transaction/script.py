@@ -12,6 +12,8 @@ from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import (
     ASSIGN,
     DELETE,
+    ITEM_COMMAND,
+    ITEM_KEY,
     MAX_BYTES,
     CommandArguments,
     keys_of,
@@ -96,7 +98,7 @@ class Script:
             # Short numbers are sent unhashed, as their own digest.
             if value is not None and not (len(value) < 16 and value.isdigit()):
                 digest = sha1(value, usedforsecurity=False).hexdigest()[:16].encode()
-            check = _precondition_prefix(indexes[item[1]], item[0]) + digest
+            check = _precondition_prefix(indexes[item[ITEM_KEY]], item[ITEM_COMMAND]) + digest
             checks.append(check + b"?" if may_expire else check)
             fields += item[2:]
 

@@ -23,6 +23,10 @@ _MARGIN_NS: Final = 2_000_000
 _MIN_PINGS_PER_TIMEOUT: Final = 4
 _SAMPLES_PER_TIMEOUT: Final = 50  # the number of requests sampled per timeout
 
+# The fields of a recorded request.
+_SENT_NS: Final = 0
+_REPLIED_NS: Final = 1
+
 
 class Validity:
     """Tracks the requests on one connection that prove the session alive. Not thread-safe.
@@ -40,14 +44,13 @@ class Validity:
             negotiated_timeout_ns,
             requested_timeout_ns,
         )
-        # (sent_ns, replied_ns) pairs.
         self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_PER_TIMEOUT)
 
     def record_reply(self, sent_ns: int, replied_ns: int) -> None:
         """Note a request that the server has answered."""
         if (
             not self._requests
-            or sent_ns - self._requests[-1][0] >= self._negotiated_timeout_ns // _SAMPLES_PER_TIMEOUT
+            or sent_ns - self._requests[-1][_SENT_NS] >= self._negotiated_timeout_ns // _SAMPLES_PER_TIMEOUT
         ):
             self._requests.append((sent_ns, replied_ns))
 
@@ -55,9 +58,10 @@ class Validity:
         """Note a write that a quorum has committed. Return the session's earliest possible expiry."""
         while (
             self._requests
-            and self._requests[0][1] + self._negotiated_timeout_ns // _MIN_PINGS_PER_TIMEOUT <= sent_ns
+            and self._requests[0][_REPLIED_NS] + self._negotiated_timeout_ns // _MIN_PINGS_PER_TIMEOUT
+            <= sent_ns
         ):
-            self._leader_contact_ns = self._requests.popleft()[0]
+            self._leader_contact_ns = self._requests.popleft()[_SENT_NS]
         return min(
             self._leader_contact_ns + _subtract_drift(self._negotiated_timeout_ns),
             sent_ns + _subtract_drift(self._requested_timeout_ns),

@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Final
 
 from redbolt._base import events, process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._engine.contract import EVENT_TYPE, KEY_CHANGED, NODE_READY, TTL_REPORTED
 from redbolt._engine.drivers import Operation, Wait, WakeEvent
 from redbolt._engine.listener import Listener, dispatcher_for
 from redbolt._holders.open_transaction import warn_if_in_transaction
@@ -140,7 +140,7 @@ class WaitingAcquire:
                 listener.track(sender._server_key(), 1, sender._reply_timeout_ns)
             if not listener.events:
                 yield Wait(listener, min(until_ns, self._expires_ns))
-            has_requested_tracking &= not any(event[0] == NODE_READY for event in listener.events)
+            has_requested_tracking &= not any(event[EVENT_TYPE] == NODE_READY for event in listener.events)
             if self._may_be_free(listener):
                 return
 
