@@ -9,24 +9,24 @@ _SUBSCRIPTION = b"*5\r\n$6\r\nCLIENT\r\n$19\r\nMAINT_NOTIFICATIONS"
 
 class BlackholeProxy(FaultProxy):
     def __init__(self, upstream):
-        self._blackholed = []
+        self._blackholed_links = []
         super().__init__(upstream)
 
-    def blackhole(self):
+    def blackhole_open_connections(self):
         """Drop all traffic on the open connections. New connections work.
 
         Restoring the network resets the connections that have lost data.
         """
-        self._call(lambda: self._blackholed.extend(self._links))
+        self._call(lambda: self._blackholed_links.extend(self._links))
 
     def restore_all(self):
         """Restore the network, and also reset idle connections: a client without a timeout would hang."""
-        for link in self._blackholed:
+        for link in self._blackholed_links:
             link.lossy = True
         self.clear_faults()
 
     def _add(self, link, flow, item, pause=0.0):
-        if link in self._blackholed:
+        if link in self._blackholed_links:
             link.lossy = True
         else:
             super()._add(link, flow, item, pause)

@@ -75,7 +75,7 @@ def test_waiter_keeps_its_deadline_if_its_connection_is_blackholed(
         connect(retries=3), NAME, timeout=60, sleep=TIMEOUT, **timeout_option if given_to == "lock" else {}
     )
     raw(valkey, "SET", NAME, "rival")
-    before_attempts(lock, lambda count: count == 3 and proxy.blackhole())
+    before_attempts(lock, lambda count: count == 3 and proxy.blackhole_open_connections())
 
     began = time.monotonic()
     assert lock.acquire(token=token, **timeout_option if given_to == "call" else {}) is False
@@ -90,7 +90,7 @@ def test_retry_does_not_restart_the_blocking_timeout(harness, valkey, proxy, con
     raw(valkey, "SET", NAME, "rival")
     attempts = []
     before_attempts(lock, attempts.append)
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
 
     assert lock.acquire() is False
     assert len(attempts) <= 2
@@ -105,7 +105,7 @@ def test_waiter_acquires_after_its_connection_is_blackholed_twice(harness, valke
 
     def inject_fault(count):
         if count in (1, 4):
-            proxy.blackhole()
+            proxy.blackhole_open_connections()
         elif count == 5:
             raw(valkey, "DEL", NAME)
 
@@ -120,7 +120,7 @@ def test_lost_attempt_with_a_custom_token_raises_timeout_error_if_the_lock_is_fr
     harness, valkey, proxy, connect, errors, waiting
 ):
     lock = harness.redbolt_lock(connect(retries=3), NAME, timeout=60, **waiting)
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
 
     for _ in range(2):
         with pytest.raises(errors.TimeoutError, match="another token"):
@@ -139,7 +139,7 @@ def test_lost_attempt_with_a_custom_token_returns_false_if_the_lock_is_held(
 ):
     lock = harness.redbolt_lock(connect(retries=3), NAME, timeout=60, blocking=False)
     raw(valkey, *command)
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
 
     assert lock.acquire(token="task-17") is False
     assert raw(valkey, "EXISTS", NAME)
@@ -150,7 +150,7 @@ def test_a_waiter_gets_the_lock_with_its_own_token_when_the_lost_connection_ends
 ):
     lock = harness.redbolt_lock(connect(retries=3), NAME, timeout=60)
     before_attempts(lock, lambda count: count == 3 and proxy.clear_faults())
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
 
     assert lock.acquire(token="task-17") is True
     assert raw(valkey, "GET", NAME) == b"task-17"
@@ -161,7 +161,7 @@ def test_calls_succeed_a_second_after_the_first_timeout(harness, proxy, connect,
     lock = harness.redbolt_lock(
         connect(retries=0, socket_timeout=3 * TIMEOUT), NAME, timeout=60, blocking=False
     )
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
     with pytest.raises(errors.TimeoutError):
         lock.acquire()
 
@@ -180,7 +180,7 @@ def test_release_that_times_out_on_the_client_is_completed_in_the_background(
     lock = harness.redbolt_lock(client, NAME, timeout=60)
     assert lock.acquire()
     other = harness.redbolt_lock(client, "other", timeout=60)
-    proxy.blackhole()
+    proxy.blackhole_open_connections()
 
     def call_locked():
         with pytest.raises(errors.TimeoutError):

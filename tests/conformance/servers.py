@@ -22,7 +22,7 @@ from tests.support.clients import eventually
 
 
 def _is_in_flight(release):
-    return release.is_unanswered and not release.is_over
+    return release.is_unanswered and not release.has_timed_out
 
 
 class RedisServers:

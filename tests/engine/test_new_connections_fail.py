@@ -31,8 +31,8 @@ class RefusingProxy(Middlebox):
     def fail(self, mode):
         if mode == "closed port":
             with self._lock:
-                self._selector.unregister(self._door)
-                self._door.close()
+                self._selector.unregister(self._listener)
+                self._listener.close()
         else:
             self.mode = mode
 
@@ -40,7 +40,7 @@ class RefusingProxy(Middlebox):
         if self.mode is None:
             super()._accept()
             return
-        client, _ = self._door.accept()
+        client, _ = self._listener.accept()
         self.failed_clients.append(client)
         if self.mode == "other words":
             client.sendall(f"-{REFUSAL_MESSAGE}\r\n".encode())

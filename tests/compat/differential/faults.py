@@ -64,7 +64,7 @@ def silence(servers):
 
 @contextmanager
 def silent_loss(servers):
-    servers.proxy.blackhole()
+    servers.proxy.blackhole_open_connections()
     yield
 
 

@@ -146,7 +146,7 @@ def release_again(lock, errors: list[BaseException | None]) -> bool:
 class SlowLink(NetworkFault):
     """Every reply is delayed."""
 
-    def strike(self) -> None:
+    def start_fault(self) -> None:
         self.proxy.delay(down=0.06)
 
 
