@@ -11,9 +11,9 @@ from cython cimport auto_pickle
 cdef class LeaseFields:
     cdef public object key, value, token_exposed, fence, fence_agreed
     # Fields that describe the lease's holder.
-    cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _belongs_to_block, _offers
+    cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
     # Fields used to look up the lease within this process.
-    cdef public object _engine, _registry, _queue_key, _holder_key
+    cdef public object _engine, _table, _queue_key, _holder_key
     # State of an acquire in progress.
     cdef public object _label, _votes, _previous, _previous_holds, _is_busy
     # Fields that determine how long the lease is valid.
@@ -38,7 +38,7 @@ cdef class LeaseFields:
         self.count = 1
         self.blocks = 0
         self.in_transaction = False
-        self._belongs_to_block = False
+        self._is_of_block = False
         self._holder_key = 0
         self._label = b""
         self._is_busy = False

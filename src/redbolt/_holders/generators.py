@@ -211,5 +211,5 @@ def _sweep() -> None:
     _sweep_threshold = max(_MIN_SWEEP_THRESHOLD, 2 * len(holds_by_lease))
 
 
-for _registry in (_holds_by_frame, holds_by_lease):
-    process.on_fork(_registry.clear)
+for _table in (_holds_by_frame, holds_by_lease):
+    process.on_fork(_table.clear)

@@ -111,11 +111,7 @@ def prepare_joint_attempt(pairs: LockLeasePairs, sender: Sender) -> AttemptArgum
             return None
         if lock._lock_profile is not profile and not _is_compatible(lock._lock_profile, profile):
             return None
-        if (
-            lease._registry.queues
-            and lease._queue_key in lease._registry.queues
-            and _has_waiters(lock, lease)
-        ):
+        if lease._table.queues and lease._queue_key in lease._table.queues and _has_waiters(lock, lease):
             return None
         keys.append(lease.key)
 

@@ -127,12 +127,12 @@ def _may_be_held_in_process(lock: RedisLock, lease: Lease) -> bool:
     for itself.
     """
     key = lease.key
-    if lease._previous is not None or key in lease._registry.leases:
+    if lease._previous is not None or key in lease._table.leases:
         return True
     reentrant = lease._caller.reentrant
     if reentrant and (lock._lock_profile.servers, key, b"") in reentrant:
         return True
-    return bool(lease._registry.leases_of(key)) if aliases else False
+    return bool(lease._table.leases_of(key)) if aliases else False
 
 
 def _wait_in_queues(
