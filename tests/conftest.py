@@ -50,11 +50,12 @@ pytest.register_assert_rewrite(
     *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))
 )
 
-# For wheels without the native engine.
+# The engines to test. The variable lets a wheel without the native engine run the tests.
 ENGINE_KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()
 SERVERS = {"valkey": None, "redis": "redis-server"}
 
-# The path of a server binary that replaces both kinds. All servers that the test process starts use it.
+# REDBOLT_TEST_REDIS names a server binary to use instead of both Valkey and Redis, for all servers that the
+# test process starts.
 if _ONLY_SERVER := os.environ.get("REDBOLT_TEST_REDIS"):
     SERVERS["redis"] = _ONLY_SERVER
     server_program._embedded_server = lambda: _ONLY_SERVER
@@ -80,10 +81,11 @@ def pytest_report_header() -> list[str]:
 # macOS allows a process 256 file descriptors by default. The tests are written for Linux's 1024.
 _soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
 if 0 < _soft_limit < 1024:
-    with suppress(ValueError):  # the hard limit is lower too
+    with suppress(ValueError):  # the hard limit is below 1024 too
         resource.setrlimit(resource.RLIMIT_NOFILE, (1024, _hard_limit))
 
-# The background jobs of a script ignore SIGINT, and the programs that tests start would inherit that.
+# A shell script starts background jobs with SIGINT ignored. Restore the handler, or the programs that tests
+# start would ignore SIGINT too.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -201,7 +203,7 @@ def server_clock(node, monkeypatch):
 
 @pytest.fixture
 def actors(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Actors]:
-    """Threads, and also tasks for a test with `tests.support.actors.each_api`."""
+    """Actors for the thread API, or for both APIs if the test uses `tests.support.actors.each_api`."""
     api = getattr(request, "param", "threads")
     actors = Actors("tasks", engine_kind, loop_kind=api) if api == "uvloop" else Actors(api, engine_kind)
     with closing(actors):
@@ -212,7 +214,7 @@ def actors(request: pytest.FixtureRequest, engine_kind: str) -> Iterator[Actors]
 def deployment(
     request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes, actors: Actors
 ) -> Iterator[Deployment]:
-    """The servers for each kind of lock in turn. Its locks are those of the `actors`."""
+    """A deployment for each lock type in turn. Its locks use the API of the `actors` fixture."""
     with Deployment(request.param, engine_kind, list(valkeys), classes=actors.classes) as deployment:
         yield deployment
 
@@ -374,7 +376,7 @@ def _engines_loaded(_five_valkeys: LocalNodes) -> None:
         lock = redbolt.Lock(_five_valkeys[0].url, "warm-up", engine=engine_kind)
         lock.acquire()
         lock.release()
-        redbolt.close()  # hands its connections to the watchdog
+        redbolt.close()  # starts the watchdog, which closes the connections
     gc.collect()
     gc.freeze()  # so that later collections skip the objects that exist already
 

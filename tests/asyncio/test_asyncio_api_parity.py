@@ -46,7 +46,7 @@ Pair = tuple[type, type]
 
 @pytest.fixture(params=PAIRED_CLASSES)
 def pair(request: pytest.FixtureRequest) -> Pair:
-    """A class for threads, and the one for tasks."""
+    """A sync class and its asyncio counterpart."""
     return getattr(redbolt, request.param), getattr(redbolt.asyncio, request.param)
 
 
@@ -126,12 +126,12 @@ def test_async_methods_return_the_same_types(pair: Pair) -> None:
     sync_class, async_class = pair
     awaited_names = AWAITED_METHODS[sync_class.__name__]
     assert awaited_names <= methods(sync_class)
-    for name in methods(sync_class) - {"transaction", "update"}:  # their types are loaded later
+    for name in methods(sync_class) - {"transaction", "update"}:  # their types are lazily imported
         async_member, sync_member = getattr(async_class, name), getattr(sync_class, name)
         assert awaited_type(sync_member) is NOT_AWAITABLE
         if name in awaited_names:
             assert awaited_type(async_member) == return_type(sync_member), name
-        elif name == "resume":  # each has its own context manager, which gives the lock
+        elif name == "resume":  # returns a sync or an async context manager; both yield the lock
             assert (
                 typing.get_args(return_type(async_member))
                 == typing.get_args(return_type(sync_member))

@@ -31,7 +31,7 @@ from tests.support.timing_checks import timing_check
 CANCELS = int(os.environ.get("REDBOLT_CANCELS", "20"))
 """How many calls are cancelled for each combination of parameters."""
 MAX_ROUNDS = 12
-"""How often that is repeated if most calls have ended before they were cancelled."""
+"""The maximum number of rounds. A round is repeated if too few calls were still running when cancelled."""
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +110,7 @@ def test_cancelled_release_that_never_reached_the_server_can_be_retried(
 # ---- bugs of other libraries, from their public bug reports ----
 
 NODE_TIMEOUT = 5.0 * SLACK
-"""In seconds. The timeout is long, because slowness is not tested here."""
+"""The node timeout in seconds, long enough not to expire on a slow machine."""
 TOLERANCE = 0.4 * SLACK
 LockFactory = Callable[..., Any]
 
@@ -140,7 +140,7 @@ def values_on(servers: Sequence[Any], key: str = "name") -> set[Any]:
     return {raw(server, "GET", key) for server in servers}
 
 
-# redis/redis-py 3847
+# Guards against the bug reported in redis/redis-py 3847.
 @pytest.mark.slow
 def test_a_lock_can_be_released_after_a_cancelled_release(
     engine_kind: str, loop_kind: str, servers: list[LocalNode]
@@ -173,7 +173,7 @@ def test_a_lock_can_be_released_after_a_cancelled_release(
     use(loop_kind=loop_kind)
 
 
-# redis/redis-py 2665, 2624
+# Guards against the bugs reported in redis/redis-py 2665 and 2624.
 @pytest.mark.slow
 def test_reply_to_a_cancelled_command_is_not_delivered_to_the_next_caller(
     engine_kind: str, loop_kind: str, servers: list[LocalNode]
@@ -218,14 +218,14 @@ def test_reply_to_a_cancelled_command_is_not_delivered_to_the_next_caller(
             proxy.close()
 
 
-# joanvila/aioredlock PR 96, 59, 64
+# Guards against the bugs reported in joanvila/aioredlock PR 96, 59 and 64.
 @pytest.mark.parametrize("closes_all", [False, True])
 def test_failed_acquire_is_cleaned_up_even_if_the_client_is_closed_right_away(
     engine_kind: str, loop_kind: str, servers: list[LocalNode], closes_all: bool
 ) -> None:
     quorum = {"quorum": 5} if len(servers) > 1 else {}
     new_lock = lock_factory(servers, engine_kind)
-    raw(servers[0], "SET", "name", "B", "PX", 60_000)  # the others, if there are any, vote yes
+    raw(servers[0], "SET", "name", "B", "PX", 60_000)  # only this server refuses the attempts
 
     @on_loop
     async def use(loop_kind: str) -> None:
@@ -250,7 +250,8 @@ def test_failed_acquire_is_cleaned_up_even_if_the_client_is_closed_right_away(
     assert values_on(servers[:1]) == {b"B"}
 
 
-# blnkfinance/blnk 354, googleforges/open-match 1576, minio/minio PR 20409
+# Guards against the bugs reported in blnkfinance/blnk 354, googleforges/open-match 1576 and minio/minio PR
+# 20409.
 @pytest.mark.timing
 @pytest.mark.parametrize("mode", ["timeout", "wait_for", "group"])
 def test_lock_is_released_when_its_block_is_cancelled(
@@ -287,7 +288,7 @@ def test_lock_is_released_when_its_block_is_cancelled(
     use(loop_kind=loop_kind)
 
 
-# bsm/redislock 79
+# Guards against the bug reported in bsm/redislock 79.
 @pytest.mark.slow
 @pytest.mark.timing
 def test_blocking_timeout_distinguishes_a_held_lock_from_an_outage(

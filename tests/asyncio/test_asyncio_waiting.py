@@ -26,7 +26,9 @@ from tests.support.timing_checks import timing_check
 from tests.support.waiters import assert_no_keys_left
 
 MAX_WAKE_DELAY = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
+"""The seconds within which a waiter must wake: ample for a notification, far below any TTL or
+backoff here.
+"""
 WAITER_COUNT = 2000
 
 
@@ -132,7 +134,7 @@ async def test_waiters_acquire_while_the_notifying_server_is_paused(
 @in_tasks
 async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployment: AsyncDeployment) -> None:
     """Each task waits for a name of its own, and all are woken."""
-    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
+    asyncio.get_running_loop().set_debug(False)  # asyncio's debug mode would make this test slow
     server, names = plain_deployment.servers[0], [f"name {number}" for number in range(WAITER_COUNT)]
     async with plain_deployment.lock("warm up"):
         pass
@@ -140,7 +142,7 @@ async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployme
     plain_deployment.other_client.ask(*[["SET", name, "taken", "PX", 600_000] for name in names])
     raw(server, "CONFIG", "RESETSTAT")
     started = time.monotonic()
-    # With so many tasks, one iteration of the loop can take seconds.
+    # The node timeout is long because, with so many tasks, one loop iteration can take seconds.
     waiting = [
         start_waiter(plain_deployment.lock(name, timeout=60, node_timeout=20 * SLACK)) for name in names
     ]
@@ -165,7 +167,7 @@ async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployme
 async def test_hundreds_of_channel_waiters_share_one_connection(
     reentrant_deployment: AsyncDeployment,
 ) -> None:
-    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
+    asyncio.get_running_loop().set_debug(False)  # asyncio's debug mode would make this test slow
     server, names = reentrant_deployment.servers[0], [f"name {number}" for number in range(200)]
     async with reentrant_deployment.lock("warm up"):
         pass

@@ -1,4 +1,4 @@
-"""A loop that is run again from inside a task, as with `nest_asyncio`, which is not used here."""
+"""Locks work when a task re-enters its running event loop. The tests imitate what `nest_asyncio` does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NAMES = [f"name {number}" for number in range(5)]
 
 
 def run_inside(awaitable: Coroutine[Any, Any, T]) -> T:
-    """Run the running loop from inside a task, until the awaitable is done."""
+    """Re-enter the running event loop from inside a task, and run it until the awaitable is done."""
     loop: Any = asyncio.get_running_loop()
     tasks: Any = asyncio.tasks
     outer = asyncio.current_task()

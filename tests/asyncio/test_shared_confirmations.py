@@ -1,4 +1,4 @@
-"""Requests of one event loop iteration share a WAIT, and none counts as confirmed without one."""
+"""Requests of one loop iteration share a WAIT command. No write counts as replicated without a later WAIT."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def servers() -> Iterator[LocalNodes]:
 
 @pytest.fixture
 def primary(servers):
-    """The empty primary; its replica runs again after the test."""
+    """The flushed primary. The replica is resumed after the test, in case the test paused it."""
     raw(servers[0], "FLUSHALL")
     yield servers[0]
     servers[1].resume()
@@ -70,7 +70,7 @@ async def acquire_all(some_locks):
 
 
 async def make_stock(url, engine):
-    """A stock with enough chairs, whose scripts the server knows."""
+    """Return a stock of about 1000 chairs, with its scripts already in the server's cache."""
     stock = Stock(url, engine=engine, **ONE_REPLICA)
     await stock.add({"chair": 1000})
     await asyncio.gather(stock.take({"chair": 1}), stock.take({"chair": 1}))
@@ -130,7 +130,7 @@ def test_concurrent_transactions_share_their_wait_commands(servers, primary, eng
 
         keys = await write_all("key")
 
-        assert waits.count == 2  # for the locks, and for the data
+        assert waits.count == 2  # one WAIT for all acquires, and one for all commits
         assert raw(servers[1], "EXISTS", *keys) == TASKS
 
     asyncio.run(main())
@@ -182,7 +182,7 @@ def test_cancelling_one_request_does_not_cancel_the_shared_wait_command(primary,
 
 
 def test_script_resent_after_noscript_needs_a_new_wait_command(servers, primary, engine_kind):
-    """The first WAIT succeeds at once, since the scripts before it were refused and wrote nothing."""
+    """The first WAIT succeeds only because the scripts got NOSCRIPT and wrote nothing; it must not count."""
 
     async def main():
         await make_stock(primary.url, engine_kind)
@@ -197,12 +197,12 @@ def test_script_resent_after_noscript_needs_a_new_wait_command(servers, primary,
 
 
 def test_request_resent_on_another_connection_needs_a_new_wait_command(primary, engine_kind):
-    """After READONLY, the attempt is sent again. The reply to its first WAIT must not settle anything."""
+    """After READONLY the attempt is resent. The reply to the first WAIT must not confirm the second write."""
 
     async def main(proxy):
         await connect(proxy.url, engine_kind)
         [lock] = locks(proxy.url, engine_kind, TOO_MANY_REPLICAS, count=1)
-        raw(primary, "SET", "lock-0", "another holder")  # so that the first copy writes nothing
+        raw(primary, "SET", "lock-0", "another holder")  # so that the first send writes nothing
         proxy.replace_reply(READONLY)
         waits = WaitCounter(primary)
 
@@ -218,7 +218,7 @@ def test_request_resent_on_another_connection_needs_a_new_wait_command(primary, 
         asyncio.run(main(proxy))
 
 
-@pytest.mark.optional  # openssl
+@pytest.mark.optional  # needs the openssl command
 def test_wait_command_is_shared_over_tls(primary, engine_kind, tmp_path):
     async def main(url):
         await connect(url, engine_kind)

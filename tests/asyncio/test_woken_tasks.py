@@ -87,7 +87,7 @@ def test_an_error_while_replies_are_delivered_does_not_lose_the_first_task():
 
     def fail_once(callback, *arguments, **options):
         loop = asyncio.get_running_loop()
-        if callback is not print:  # the test's own task may wake before the replies come
+        if callback is not print:  # only the second attempt's callback, `print`, must fail to be scheduled
             return type(loop).call_soon(loop, callback, *arguments, **options)
         del loop.call_soon
         raise OSError("interrupted")

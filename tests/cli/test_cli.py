@@ -199,7 +199,7 @@ UNLABELLED_ACQUIRES = {
 def test_unlock_releases_tokens_without_a_label(run_cli, valkey: LocalNode, style) -> None:
     with Redis.from_url(valkey.url) as client:
         assert UNLABELLED_ACQUIRES[style](client)
-        client.connection_pool.disconnect()  # redis-py 5.0 leaves that to its user
+        client.connection_pool.disconnect()  # redis-py 5.0 does not close the pool with the client
     assert run_cli("unlock", "job", "--yes").exit_code == 0
     assert raw(valkey, "EXISTS", "job") == 0
 
@@ -236,7 +236,7 @@ def test_malformed_node_url_is_a_usage_error(
     run_cli, url: str, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A typo must not select the default server, or a host named "redis"."""
-    # Nothing is sent even if an address is accepted: it would not be a server of this test.
+    # Stub the lookup, so that a wrongly accepted URL cannot reach a server outside this test.
     monkeypatch.setattr("redbolt._admin.redis_locks.find", lambda url, name: pytest.fail(f"asked {url}"))
     result = run_cli("who", "job", "--node", url)
     assert result.exit_code == 2
@@ -389,7 +389,7 @@ def test_doctor_passes_unless_a_required_permission_is_missing(run_cli, valkey: 
 def test_doctor_warns_if_with_statements_are_not_recognised(run_cli, monkeypatch):
     assert "does not recognise" not in run_cli("doctor").output
 
-    # Bypass Cython.
+    # Use the pure Python `__get__`, because the Cython one would ignore the patch below.
     monkeypatch.setattr(with_statements.WatchedExit, "__get__", with_statements.WatchedExit._bind)
     monkeypatch.setattr(interpreter, "WITH_OPCODES", frozenset())  # simulate renamed opcodes
     result = run_cli("doctor")

@@ -140,7 +140,7 @@ def test_command_is_killed_before_lease_expiry_if_the_server_stalls(monkeypatch:
             assert run.wait(TIMEOUT) == 70
             nodes[0].resume()
             with timing_check():
-                assert time.monotonic() - began < ttl + 1.5 * SLACK  # the release takes a moment, too
+                assert time.monotonic() - began < ttl + 1.5 * SLACK  # allow time for the release attempt
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""`redbolt run` signals all descendants of its command and nobody else, and holds the lock while they end."""
+"""`redbolt run` signals exactly the descendants of its command, and holds the lock until they exit."""
 
 import os
 import socket
@@ -103,7 +103,9 @@ def test_a_daemon_outlives_a_command_that_exits_by_itself(start):
 
 
 def test_a_child_that_the_command_did_not_start_is_left_alone(start):
-    """An example is the logger of a script that ends with `exec redbolt run`."""
+    """A script that starts a logger and then calls `exec redbolt run` leaves it with such an
+    unrelated child.
+    """
     wrapper = ["bash", "-c", '"${@: -4}" & exec "$@"', "bash"]
     run, connection = start("echo begun; exec sleep 60", wrapper, stdout=subprocess.PIPE)
     assert run.stdout.readline() == b"begun\n"

@@ -52,8 +52,8 @@ def run_job(url, work=lambda: None):
 
 @pytest.fixture(autouse=True)
 def on_terminal(monkeypatch):
-    """Simulate the terminal of the page's reader. ``test_server_hint.py`` tests with and without a
-    real one.
+    """Pretend that the output goes to a terminal, as the troubleshooting page assumes.
+    ``test_server_hint.py`` tests the real terminal detection.
     """
     monkeypatch.setattr("redbolt._cli.output._is_on_terminal", lambda: True)
 
@@ -91,7 +91,7 @@ def test_who_names_a_live_holder_and_watch_shows_its_renewal(valkey, watch):
         assert re.search(
             rf"process {os.getpid()} on .*test_troubleshooting.py:", run_step(valkey.url, "who NAME")
         )
-        raw(valkey, "PEXPIRE", "name", 20_000)  # half of the lease has passed
+        raw(valkey, "PEXPIRE", "name", 20_000)  # simulate that half of the lease has passed
         lines = watch(valkey.url, lock.reacquire, lambda: None)
     assert [line.endswith(documented("renewed")) for line in lines] == [False, True]
 
@@ -249,7 +249,8 @@ def test_a_release_retried_after_a_failover_reports_no_loss_if_the_key_is_free(
     with lock_with_unnoticed_failover(engine_kind, proxy, valkey, private_server):
         with new_lock(private_server.url, blocking=False):  # a second holder
             pass
-    assert "cmdstat_exists" in raw(private_server, "INFO", "commandstats")  # the check that follows a retry
+    # A retried release also sends EXISTS.
+    assert "cmdstat_exists" in raw(private_server, "INFO", "commandstats")
     assert documented("LockLost") not in caplog.text
 
 

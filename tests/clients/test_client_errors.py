@@ -220,7 +220,7 @@ def test_an_error_from_another_lock_keeps_its_class(engine_kind: str, valkey: Lo
 def test_updates_in_one_queue_get_the_errors_of_their_own_clients(
     engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Callers that shared a commit would share its error."""
+    """Updates with different exception classes must not be batched, because a batch shares one error."""
     conclude = Commit._record_outcome
     monkeypatch.setattr(
         Commit, "_record_outcome", lambda *given: conclude(*given[:-1], "too few replicas have it")

@@ -1,5 +1,5 @@
-"""Clients that change key names: the change is detected without a server, and a lock that would use another
-key is refused.
+"""A client that rewrites key names is detected without a server, and a lock is rejected if its key would
+differ from the key that the client would use.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ def test_name_that_the_client_would_encode_differently_is_rejected(client_class:
     check_key(nodes, "größe".encode(encoding), "größe".encode(encoding))
     if encoding == "latin-1":
         check_key(nodes, "order:1", b"order:1")
-        check_key(nodes, "☃", "☃".encode())  # latin-1 cannot encode this name, so the client has no such lock
+        check_key(nodes, "☃", "☃".encode())  # accepted: a latin-1 client cannot use this name at all
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "UTF8", "utf_8", None, "no such encoding"])

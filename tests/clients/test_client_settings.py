@@ -136,8 +136,8 @@ def test_only_a_short_connect_timeout_is_copied_from_the_client(client_class: An
     assert Node.from_client(client_class(socket_connect_timeout=7)).connect_timeout is None
 
 
-# For each setting: the client's arguments, how to read the effect, and the expected value.
-# redis/redis-py 498 is about arguments that were ignored.
+# For each setting: the client's arguments, how to read the effect, and the expected value. Guards against
+# silently ignored arguments, as in redis-py issue 498.
 SETTING_EFFECTS: dict[str, tuple[dict[str, Any], Callable[[Node], object], object]] = {
     "host": ({"host": "example.org"}, lambda node: node.host, "example.org"),
     "port": ({"port": 7000}, lambda node: node.port, 7000),
@@ -414,7 +414,7 @@ def test_engine_function_reports_a_locks_engine_and_why_it_was_chosen(
     assert redbolt.engine(by_environment) == (
         engine_kind,
         "forced by REDBOLT_ENGINE",
-    )  # as when the lock was made
+    )  # the reason is recorded when the lock is created
     assert (
         redbolt.engine(engine_kind) == redbolt.engine(kind=engine_kind) == (engine_kind, "forced by engine=")
     )

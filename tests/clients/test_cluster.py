@@ -83,7 +83,7 @@ LOCK_FACTORIES: dict[str, Callable[[Any], Any]] = {
 }
 
 
-LOCKER_KEYS = [*"abcdef", "task:{}"]  # on all primaries
+LOCKER_KEYS = [*"abcdef", "task:{}"]  # the slots of these keys cover all primaries
 
 
 def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalCluster) -> None:
@@ -212,7 +212,7 @@ def test_multi_lock_runs_one_script_per_slot(engine_kind: str, cluster: LocalClu
             one.get(f"cmdstat_{name}", {}).get("calls", 0) for one in found for name in ("eval", "evalsha")
         )
 
-    with r.multi_lock(*names, timeout=10):  # the servers know the scripts now
+    with r.multi_lock(*names, timeout=10):  # loads the scripts into the servers' caches
         pass
     before = script_calls()
     with r.multi_lock(*names, timeout=10):
@@ -256,7 +256,7 @@ def test_new_lock_in_a_migrating_slot_is_placed_on_the_target(
 
 @pytest.mark.slow
 def test_connections_are_reused_while_a_slot_migrates(engine_kind: str, cluster: LocalCluster) -> None:
-    """A new connection would reach the same server, and is expensive with TLS."""
+    """A redirection must not cause a reconnect, which would reach the same server and is costly with TLS."""
     name = f"connections {engine_kind}"
     lock, move = Lock(cluster.url, name, 10, engine=engine_kind), SlotMove(cluster, name)
 
@@ -311,7 +311,7 @@ def test_interrupted_acquire_in_a_migrating_slot_is_undone_on_the_target(
 def test_moved_reply_with_no_time_left_fails_only_the_current_attempt(
     engine_kind: str, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This is not a SetupError: the next attempt goes to the new server."""
+    """The attempt raises NodesUnavailable, not SetupError, and the next one goes to the new server."""
     name = f"late {engine_kind}"
     lock, move = Lock(cluster.url, name, engine=engine_kind), SlotMove(cluster, name)
     with lock:
@@ -330,7 +330,7 @@ def test_moved_reply_with_no_time_left_fails_only_the_current_attempt(
 
 
 def test_redirection_without_a_host_name_is_followed(engine_kind: str, cluster: LocalCluster) -> None:
-    """Such a redirection leads to another port of the same host."""
+    """A MOVED reply with "?" as its host means the given port on the same host."""
     name = f"no host {engine_kind}"
     lock, move = Lock(cluster.url, name, engine=engine_kind), SlotMove(cluster, name)
     with lock:
@@ -537,7 +537,7 @@ def test_call_waits_for_the_migration_if_its_data_keys_have_not_moved(
 def test_semaphore_waits_for_the_migration_if_its_keys_are_on_two_servers(
     engine_kind, cluster, redirected
 ) -> None:
-    """A second set of permits on the new server would abort the reshard."""
+    """Creating the semaphore's keys again on the target server would make the slot migration fail."""
     name = f"apart {engine_kind}"
     move, make = SlotMove(cluster, name), partial(redbolt.Semaphore, cluster.url, name, 5, engine=engine_kind)
 
@@ -583,7 +583,7 @@ def test_multi_key_locks_reject_names_with_empty_or_unpaired_braces(engine_kind,
 def test_lock_survives_a_removed_server_and_a_missing_password_raises_setup_error(
     engine_kind, is_stopped, clock
 ) -> None:
-    """The process is idle during the removal, so it gets no redirection."""
+    """The process is idle while the server is removed, so it never gets a MOVED reply for the slot."""
     with LocalCluster(3, 0, node_timeout=10, config=("--cluster-allow-replica-migration", "no")) as small:
         removed, new_owner, other = small
         lock = Lock(small.url, "b", 60, engine=engine_kind)

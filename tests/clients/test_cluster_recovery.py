@@ -22,7 +22,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
 TIMEOUT = 20
-TAG = "{b}"  # its slot belongs to the first primary
+TAG = "{b}"  # a hash tag whose slot belongs to the first primary
 LEASE = 600
 
 LOCK_FACTORIES = {
@@ -90,7 +90,9 @@ def failover():
 
 
 def warmed_up_locks(actors, failover):
-    """A lock of each type with its own actor. Their first use reads the slots, before there is a replica."""
+    """Return an (actor, lock) pair for each lock type. Each lock is used once before the primary gets its
+    replica, so the cached slot map does not list that replica.
+    """
     api = redbolt if actors.api == "threads" else redbolt.asyncio
     r = api.connect(failover.node, engine=actors.engine_kind)
     pairs = [(actors.new(), make(r, f"{TAG}{lock_type}")) for lock_type, make in LOCK_FACTORIES.items()]
@@ -213,7 +215,9 @@ class NameServer:
 
 @pytest.fixture
 def dns(monkeypatch):
-    """Only Python code sees these names. That suffices, since the servers announce their IP addresses."""
+    """Patch `socket.getaddrinfo`. The native engine bypasses the patch, but needs no DNS here, because
+    cluster servers announce IP addresses.
+    """
     server = NameServer(socket.getaddrinfo)
     monkeypatch.setattr(socket, "getaddrinfo", server)
     yield server
@@ -240,7 +244,7 @@ def server_of(lock, cluster):
 @pytest.mark.parametrize("seeds", ["locks.test", "gone.test,locks.test"])
 @each_api
 def test_locks_follow_a_seed_to_another_cluster(actors, seeds, dns, two_clusters):
-    """The old cluster runs on, and only one of its servers has closed its connections."""
+    """The old cluster stays up. A disconnect from just one of its servers makes all locks switch."""
     old, new = two_clusters
     dns.records["locks.test"] = old[1]
     first, second = (actors.lock_on(f"cluster://{seeds}", name) for name in ("b", "c"))
@@ -280,7 +284,7 @@ def test_new_primary_is_found_if_the_seed_resolves_to_a_partitioned_primary(engi
         lock = redbolt.Lock("cluster://locks.test", "b", engine=engine_kind)
         assert server_of(lock, [primary]) is primary
 
-        send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
+        send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # drops all cluster bus traffic
         eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", TIMEOUT)
         send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
 
@@ -296,7 +300,7 @@ def test_lease_is_renewed_on_the_promoted_replica_of_a_partitioned_primary(engin
         primary, replica = cluster[0], cluster[3]
         with redbolt.Lock(cluster.url, "b", 15, renew=True, engine=engine_kind) as lock:
             eventually(lambda: raw(replica, "KEYS", "b"), TIMEOUT)
-            send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all packets
+            send_command(primary, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # drops all cluster bus traffic
             eventually(lambda: cluster_info(primary)["cluster_state"] == "fail", TIMEOUT)
             send_command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
             eventually(lambda: first_primary(cluster[1]) == replica.port, TIMEOUT)

@@ -114,7 +114,7 @@ def full_error_text(error: BaseException | None) -> str:
     """All text of an error, and of the errors that are its cause or context."""
     texts = []
     while error is not None:
-        texts += [repr(error), str(error), *getattr(error, "__notes__", ())]  # a traceback adds source lines
+        texts += [repr(error), str(error), *getattr(error, "__notes__", ())]  # omits the traceback
         error = error.__cause__ or error.__context__
     return "".join(texts)
 
@@ -124,7 +124,7 @@ def full_error_text(error: BaseException | None) -> str:
 def test_special_characters_in_a_url_password_are_parsed_or_rejected_without_leaking(
     secret: str, user: str
 ) -> None:
-    """The password is never shown."""
+    """The password appears in no error message, repr or address."""
     outcomes: set[str] = set()
     texts: list[str] = []
     for scheme in ("redis", "rediss", "unix", "redis+sentinel", "valkey", "http"):
@@ -142,7 +142,7 @@ def test_special_characters_in_a_url_password_are_parsed_or_rejected_without_lea
                     assert "same" not in f"{node!r} {node.address} {Lock(node, 'name')!r}"
                     outcomes.add("works")
     assert "same" not in "".join(texts)
-    if "[" not in secret:  # whether urllib accepts it depends on the release of Python
+    if "[" not in secret:  # only some versions of urllib accept "[" in a password
         assert ("works" in outcomes) == (not set(secret) & set("/#?\u2100"))
 
 
@@ -419,7 +419,7 @@ def test_lock_works_with_a_redis_client_without_using_its_pool(
     with redis.Redis(port=node.port, decode_responses=decode_responses, protocol=protocol) as client:
         use_all_operations(Lock(client, "name", engine=engine_kind))
         assert client.connection_pool._in_use_connections == set()
-        assert client.connection_pool._available_connections == []  # its connections are not used at all
+        assert client.connection_pool._available_connections == []  # the pool never opened a connection
         lock = Lock(client, "name", engine=engine_kind)
         assert lock.acquire(token="mine")
         client.get("name")

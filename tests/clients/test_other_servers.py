@@ -45,7 +45,7 @@ def test_first_releases_succeed_behind_twemproxy(engine_kind, lock_class, valkey
 
 @pytest.mark.slow
 def test_a_released_hash_has_no_ttl_on_kvrocks(engine_kind, request):
-    """Waiters ask for the TTL to learn whether the lock is free."""
+    """PTTL must return -2 after the release, because waiters use it to see that the lock is free."""
     url = request.getfixturevalue("kvrocks")
     with redis.Redis.from_url(url, protocol=2) as client:
         with redbolt.ReentrantLock(url, f"emptied:{engine_kind}", engine=engine_kind) as lock:
@@ -64,7 +64,7 @@ def take_when_free(client, name):
 def test_first_release_behind_twemproxy_succeeds_if_a_contender_acquires_immediately(
     engine_kind, lock_class, valkey, tmp_path, monkeypatch
 ):
-    """The contender would already have the key by the time of a retried release."""
+    """The release must succeed on its first try, because a retry would find the contender's token."""
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with (
         sharding_proxy([valkey], tmp_path) as url,

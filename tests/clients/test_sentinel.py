@@ -35,12 +35,12 @@ def group() -> Iterator[LocalSentinels]:
 
 
 def synced_replica(group: LocalSentinels) -> LocalNode:
-    """Wait until the replica follows the primary, and return it. The sentinels alone would take 10
-    seconds.
+    """Wait until the replica is in sync, and return it. A former primary is demoted with REPLICAOF, which the
+    sentinels would do only after 10 seconds.
     """
 
     def replica_if_synced() -> LocalNode | None:
-        """On a busy machine, the sentinels may promote the replica meanwhile."""
+        """Return the synced replica or None. Roles are reread, since a busy machine may cause a failover."""
         primary = group.primary
         [replica] = [node for node in group.servers if node is not primary]
         roles = [raw(node, "INFO", "replication") for node in (primary, replica)]
@@ -135,7 +135,7 @@ def test_discovery_prefers_the_sentinel_with_the_highest_epoch(monkeypatch: pyte
 
     def ask_one(primary: SentinelPrimary, sentinel: tuple[str, int]) -> Any:
         epoch, host = replies[sentinel[1]]
-        if switches and sentinel[1] == 3:  # the switch is reported while the answer is on its way
+        if switches and sentinel[1] == 3:  # a failover is announced while this reply is in flight
             replies[3] = switches.pop()
             discovery.record_failover(sentinel)
         return epoch, sentinel, (host, 6379)
@@ -237,7 +237,7 @@ def test_sentinels_are_not_asked_for_each_connection(
 def test_failover_announced_during_a_primary_lookup_is_followed(
     engine_kind: str, group: LocalSentinels, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The running lookup already has its result, which is the old primary."""
+    """The failover is announced after the running lookup has found the old primary, but before it returns."""
     old, new = valkeys[0], valkeys[1]
     primary, has_answer, may_end = old, threading.Event(), threading.Event()
 
@@ -310,7 +310,9 @@ def test_failover_listener_restarts_after_a_close_and_a_fork(engine_kind: str, g
 @pytest.mark.timing
 @pytest.mark.slow
 def test_locks_recover_after_the_primary_is_killed(engine_kind: str, group: LocalSentinels) -> None:
-    """Locks work again within a second of the failover. A holder is notified if its key is missing there."""
+    """Locks work again within a second of the failover. A holder whose key is missing on the new primary is
+    notified of the loss.
+    """
     synced_replica(group)
     before = group.primary
     lock, lost = (
@@ -417,7 +419,7 @@ def test_validity_with_replicas_lags_one_renewal_behind(engine_kind: str, group:
 def test_lease_is_lost_if_min_replicas_to_write_rejects_its_renewals(
     engine_kind: str, group: LocalSentinels
 ) -> None:
-    """Renewals do not wait for replicas, but this setting tells the holder that its replica is gone."""
+    """Renewals do not use WAIT, so only min-replicas-to-write lets a holder notice a failed replica."""
     replica, primary = synced_replica(group), group.primary
     raw(primary, "CONFIG", "SET", "min-replicas-max-lag", 1)
     raw(primary, "CONFIG", "SET", "min-replicas-to-write", 1)

@@ -53,7 +53,7 @@ def test_sentinel_url_has_separate_credentials_for_primary_and_sentinels() -> No
 
 
 def test_sentinel_url_options_are_converted_to_bools_and_numbers() -> None:
-    """As in redis-py's URLs. The string "false" would be truthy, and a string is not a valid timeout."""
+    """Values are converted as in redis-py. As strings, "false" would be truthy and "0.3" no valid timeout."""
     node = Node.from_url("sentinels://a/main?ssl_check_hostname=false&sentinel_socket_timeout=0.3")
     assert dict(node.discovery.options) == {"ssl": True, "ssl_check_hostname": False, "socket_timeout": 0.3}
 

@@ -52,7 +52,8 @@ def follow_a_failover(group, url, engine_kind):
 def test_clients_switch_to_the_new_primary_without_waiting_for_a_slow_replica(engine_kind, caplog):
     with LocalSentinels(1, 2, down_after=30) as group:
         [sentinel], slow = group.sentinels, group.servers[2]
-        raw(slow, "CONFIG", "SET", "masterauth", "wrong")  # it cannot follow the new primary
+        # Keeps this replica from syncing with the new primary.
+        raw(slow, "CONFIG", "SET", "masterauth", "wrong")
         raw(slow, "CONFIG", "SET", "replica-priority", 0)
         with redis.Redis(sentinel.host, sentinel.port) as client:
             eventually(lambda: any(not one["slave-priority"] for one in client.sentinel_slaves("main")), 15)

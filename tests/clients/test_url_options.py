@@ -1,4 +1,4 @@
-"""An option of a URL or a `Node` has its effect, is refused, or logs a warning."""
+"""No option of a URL or `Node` is silently ignored: it takes effect, raises an error or logs a warning."""
 
 import ssl
 
@@ -34,7 +34,7 @@ def test_all_spellings_of_verify_flags_are_parsed(start, text, flags, caplog):
     node = Node.from_url(url)
     assert node.dialer.make().ssl_exclude_verify_flags == flags
     assert node.dialer.tls is not None
-    assert node == Node.from_url(url)  # so they share their connections
+    assert node == Node.from_url(url)  # nodes must be equal to share connections
     assert not caplog.records
 
 

@@ -1,4 +1,6 @@
-"""Sequences of calls whose results must be those of the library's own lock. Each gets a `Recorder`."""
+"""Call sequences that must give the same results with redbolt as with the library's own lock. Each scenario
+takes a `Recorder`.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def connect(harness, library, errors, proxy):
 
 
 def before_attempts(lock, action):
-    """Call ``action`` with the number of each attempt, from 1."""
+    """Call ``action`` before each acquire attempt, with the attempt's number, starting at 1."""
     do_acquire = lock.inner.do_acquire
     tokens = []
 
@@ -85,7 +85,7 @@ def test_waiter_keeps_its_deadline_if_its_connection_is_blackholed(
 
 @pytest.mark.gate
 def test_retry_does_not_restart_the_blocking_timeout(harness, valkey, proxy, connect):
-    """The lost attempt uses up the time, so only its retry may follow."""
+    """The lost attempt uses up the whole blocking timeout, so at most one retry may follow."""
     lock = harness.redbolt_lock(connect(retries=3), NAME, timeout=60, sleep=0.01, blocking_timeout=TIMEOUT)
     raw(valkey, "SET", NAME, "rival")
     attempts = []

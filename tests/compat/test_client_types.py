@@ -1,6 +1,6 @@
 """For each type of client and test double: whether redbolt's engine or the client sends the commands.
 
-The results must be the library's in both cases.
+In both cases, the results must match those of the library's own lock.
 """
 
 import asyncio
@@ -159,7 +159,8 @@ def test_client_instrumented_by_opentelemetry_uses_the_engine(
 
 def test_client_instrumented_by_sentry_uses_the_engine(harness, valkey, engine_kind, monkeypatch):
     for kind in (redis.Redis, redis.asyncio.Redis, redis.RedisCluster, redis.asyncio.RedisCluster):
-        monkeypatch.setattr(kind, "execute_command", kind.execute_command)  # restored at the end
+        # Teardown then undoes Sentry's patch.
+        monkeypatch.setattr(kind, "execute_command", kind.execute_command)
     for kind in (redis.client.Pipeline, redis.asyncio.client.Pipeline):
         monkeypatch.setattr(kind, "execute", kind.execute)
     RedisIntegration.setup_once()

@@ -63,7 +63,7 @@ def test_a_lock_on_a_pipeline_is_sent_with_the_other_commands(library: str, valk
 async def test_an_async_lock_on_a_pipeline_is_sent_with_the_other_commands(
     library: str, valkey: LocalNode
 ) -> None:
-    """taskiq-redis uses the lock like this."""
+    """taskiq-redis creates its lock on a pipeline."""
     replies = []
     for lock_class in (None, AsyncLock):
         client = ASYNC_CLIENTS[library].from_url(valkey.url)
@@ -149,7 +149,7 @@ async def test_async_sentinel_client_with_custom_discovery_chooses_the_server(va
 
 def test_cluster_client_without_servers_falls_back_to_the_library_lock() -> None:
     class OwnScripts(Lock):
-        """A class keeps the scripts of its first client, so these fake ones must not reach `Lock`."""
+        """A lock class caches its first client's scripts. This subclass keeps the fakes out of `Lock`."""
 
     for module in (redis, valkey):
         cluster: Any = object.__new__(module.RedisCluster if module is redis else module.ValkeyCluster)

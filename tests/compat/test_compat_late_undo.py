@@ -59,12 +59,12 @@ def caller(request, proxy, engine_kind):
 
 
 def end_the_silent_connection(proxy, caller, token):
-    """Return when the last undo of the token has been executed."""
+    """Reset the silent connection, and wait until the token's last undo has been executed."""
     engine = caller.lock._lock_engine
     proxy.clear_faults()
 
     def is_undone():
-        caller.call("locked")  # only a running event loop reads its connection, and sees that it has ended
+        caller.call("locked")  # runs the event loop, which otherwise cannot notice the reset
         return not engine.pending(token)
 
     eventually(is_undone)

@@ -99,9 +99,8 @@ def test_a_closed_engine_is_not_used_again(client, engine_kind):
 
 def test_the_caches_are_bounded_and_keep_no_client_alive(client, valkey, engine_kind, monkeypatch):
     monkeypatch.setattr(_route, "_MAX_CACHE_SIZE", 3)
-    Lock(
-        client, "name", engine=engine_kind
-    )  # as in redis-py, the scripts of the class refer to its first client
+    # As in redis-py, the class's scripts keep its first client alive, so use the fixture's client first.
+    Lock(client, "name", engine=engine_kind)
     clients = weakref.WeakSet()
     for number in range(8):
         other = type("Client", (redis.Redis,), {}).from_url(valkey.url, client_name=f"worker-{number}")

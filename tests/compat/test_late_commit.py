@@ -1,4 +1,6 @@
-"""Waiters poll where the holder may commit after its release: in Django's atomic, and with wake=False."""
+"""Waiters poll instead of waking at once if the holder may commit its database transaction after the release:
+inside Django's ``atomic``, and with ``wake=False``.
+"""
 
 import subprocess
 import sys

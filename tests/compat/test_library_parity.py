@@ -45,8 +45,8 @@ def test_scenario_results_match_redis_py(harness, scenario, node):
 @pytest.mark.parametrize("library", ["valkey"])
 @pytest.mark.parametrize("scenario", SCENARIOS[1:], ids=lambda scenario: scenario.__name__)
 def test_scenario_results_match_valkey_py(harness, scenario, valkey):
-    """valkey-py's lock lacks one option. Its async ``release`` raises when it is called, whereas the compat
-    lock's raises when it is awaited.
+    """Two known differences are ignored: valkey-py's lock has no ``raise_on_release_error``, and its async
+    ``release`` raises when it is called, whereas the compat lock's raises when it is awaited.
     """
 
     def without_option(make):
@@ -77,9 +77,8 @@ def test_scenario_results_match_valkey_py(harness, scenario, valkey):
 )
 def test_results_match_redis_py_with_each_encoding_and_protocol(harness, scenario, options, valkey):
     if harness.mode == "compat" and scenario is scenarios.tokens and "decode_responses" in options:
-        scenario = (
-            scenarios.one_hold
-        )  # redis-py then does not recognise its own empty token; that is not copied
+        # With this option, redis-py fails to recognise its own empty token. redbolt does not copy that bug.
+        scenario = scenarios.one_hold
     compare(harness, scenario, valkey, **options)
 
 
@@ -167,7 +166,7 @@ def test_wrong_password_raises_the_same_errors_as_redis_py(harness, password):
 
 @pytest.mark.timing
 def test_an_acquire_that_times_out_raises_the_redis_py_error_and_is_undone(harness, valkey):
-    """No key without TTL is left when the server resumes."""
+    """The lock has no TTL, so without the undo its key would stay forever once the server resumes."""
     outcomes = []
     for make in (harness.library_lock, harness.redbolt_lock):
         raw(valkey, "DEL", "name")
@@ -202,7 +201,7 @@ def test_lock_follows_the_retry_policy_of_the_client(harness, nodes, monkeypatch
     lock = harness.redbolt_lock(
         harness.connect(nodes[0], retry=harness.retry(backoff, 3)), "name", timeout=-1
     )
-    with pytest.raises(redis.ResponseError):  # such errors are not retried
+    with pytest.raises(redis.ResponseError):  # error replies from the server are not retried
         lock.acquire()
 
     nodes[0].kill()
@@ -214,14 +213,14 @@ def test_lock_follows_the_retry_policy_of_the_client(harness, nodes, monkeypatch
         assert CountingBackoff.call_count == 3 or (
             harness.mode == "install" and CountingBackoff.call_count > 3
         )
-    assert backoff.failures == 0  # the lock does not use the back-off object of the client
+    assert backoff.failures == 0  # the client's own backoff object is not modified
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("token", [None, "own"])
 @pytest.mark.parametrize("then", ["silence", "reset"])
 def test_client_retries_recover_an_acquire_whose_reply_was_lost(harness, then, token, proxy, valkey):
-    """redis-py finds its own key in this case, and waits for itself."""
+    """redbolt's retry gets the lock, whereas redis-py's own lock would block on the key of its first try."""
     client = harness.connect(proxy, socket_timeout=SOCKET_TIMEOUT, retry=harness.retry(NoBackoff(), 100))
     lock = harness.redbolt_lock(client, "name", sleep=0.01)
     with lock:

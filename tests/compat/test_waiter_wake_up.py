@@ -58,7 +58,9 @@ def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background): 
 
 @pytest.mark.every_case
 def test_one_waiter_of_a_process_is_woken_for_each_release(harness, valkey):
-    """A late notification may cost a second attempt. Waking all six waiters would cost 21 attempts."""
+    """Each of the six waiters may make two attempts, because a notification can be late. Waking all waiters
+    at each release would cost 21 attempts.
+    """
     raw(valkey, "SET", "name", "taken")
     client, lock_class, count = harness.connect(valkey), harness.lock_class(), 6
 

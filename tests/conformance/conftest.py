@@ -40,4 +40,4 @@ def _shared_servers(request):
 
 @pytest.fixture(autouse=True)
 def _isolate_test(_shared_servers, _isolate_test):
-    """Start the servers before descriptors are counted, since they outlive the test."""
+    """Start the shared servers before the file descriptor leak check begins, since they outlive the test."""

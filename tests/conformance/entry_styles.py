@@ -29,7 +29,7 @@ async def async_exit_stack(hold, body):
 
 
 def generator(hold, body):
-    """As a web framework runs a dependency: one thread begins the block, and another one ends it."""
+    """Enter the block in one thread and exit it in another, as a web framework does with a dependency."""
 
     def dependency():
         with hold.manager() as entered:
@@ -97,7 +97,9 @@ class EntryStyle(NamedTuple):
     applies_to: Callable = lambda lock_type: True
 
     def with_larger_frames(self, slots):
-        """Return this style with larger frames, so that different addresses of freed frames are reused."""
+        """Return a copy of this style with larger stack frames, which changes how frame addresses
+        get reused.
+        """
 
         def larger(code):
             return FunctionType(code.replace(co_stacksize=code.co_stacksize + slots), globals())

@@ -1,4 +1,4 @@
-"""The types of locks that keep the rules. A new type is one more line in `TYPES`."""
+"""The lock types that the conformance rules are checked against. Add a new type to `TYPES`."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,7 +15,8 @@ FENCE_OPTION = frozenset({"fence", "fence=True"})
 
 @dataclass(frozen=True)
 class LockType:
-    """How to make a lock with the default settings, and where its documented behaviour is special.
+    """Describes how to create a lock type with default settings, and how its documented behaviour differs
+    from other types.
 
     Attributes:
         make: ``make(api, servers, name, **options)``, where ``api`` is a module such as `redbolt.asyncio`. By

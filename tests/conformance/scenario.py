@@ -1,4 +1,4 @@
-"""Threads or tasks that hold a lock until the test lets them leave, so that a rule is written only once."""
+"""Runs lock holders as threads or as tasks behind one interface, so that each rule is written only once."""
 
 import asyncio
 import inspect
@@ -86,7 +86,9 @@ class Hold:
                     outcome.set_exception(error)
 
     def do(self, call):
-        """The result of ``call(lock)``, which the holder runs inside its block. A task awaits it."""
+        """Have the holder run ``call(lock)`` inside its block, and return the result, awaited if
+        necessary.
+        """
         signal, self.may_leave, outcome = self.may_leave, Future(), Future()
         signal.set_result((call, outcome, self.may_leave))
         return outcome.result(TIMEOUT)
@@ -153,7 +155,7 @@ class Scenario:
 
     @contextmanager
     def caller(self):
-        """Another thread or task, which ends with the block."""
+        """Yield an `Actor` for a new thread or task, which ends when the ``with`` block exits."""
         with TaskOwner() if self._loop else ThreadOwner() as owner:
             yield Actor(owner)
 
@@ -235,6 +237,6 @@ class Scenario:
             thread.join()
         if self._loop:
             self._loop.close()
-        # The suite calls gc.freeze() on objects that outlive a test. A closed engine that was kept alive this
-        # way would follow each later failover.
+        # Drop all references, because the suite calls gc.freeze() on objects that outlive a test. A closed
+        # engine kept alive that way would still react to each later failover.
         vars(self).clear()

@@ -50,7 +50,7 @@ class RedisServers:
         return [key for store in self._current_stores() for key in store.scan_iter() if store.pttl(key) == -1]
 
     def lifetime(self, name):
-        """The seconds for which the servers keep a lease of this name."""
+        """Return the longest remaining TTL of any lease with this name on the servers, in seconds."""
         found = [0]
         for store in self._current_stores():
             for key in store.scan_iter(f"*{name}*"):
@@ -99,7 +99,9 @@ class Endpoint(RedisServers):
 
     @classmethod
     def of_proxy(cls, proxy):
-        """The proxy hangs up on the first two releases, which can fail other tasks on that connection."""
+        """Create a twemproxy endpoint and warm it up. The proxy closes the connection on the first two
+        releases, which could fail other tasks that share it.
+        """
         url, shards = proxy
         endpoint = cls(url, shards)
         for server in (url, endpoint.client, endpoint.async_client) * 2:
@@ -197,12 +199,16 @@ class DatabaseServers:
 
 
 def features_on_database(lock_type):
-    """Each lease is renewed until its release, and has a fence."""
+    """Return a type's features on SQL databases, where every lease has a fence and is renewed until its
+    release.
+    """
     return lock_type.features - {"extend", "hand_over", "fence=True"} | {"fence"}
 
 
 def features_on_zookeeper(lock_type):
-    """A session replaces leases, each holder has a fence, and read and write locks are not reentrant."""
+    """Return a type's features on ZooKeeper, where a session replaces leases, every holder has a fence, and
+    read and write locks are not reentrant.
+    """
     lacks = {"extend", "renewal", "hand_over", "fence=True"}
     if lock_type.name in ("read", "write"):
         lacks.add("re-entry")
@@ -240,7 +246,6 @@ REDIS = {"locks", "shared", "redis", "keys", "moved blocks", "decorator", "flat 
 ZOOKEEPER = REDIS - {"redis"} | {"sampled"}
 SQL = ZOOKEEPER - {"shared"}
 REDIS_ENDPOINT = {"locks", "shared", "redis", "sampled"}
-# Without CLIENT TRACKING, these types wait on a pub/sub channel.
 DEPLOYMENTS = [
     Deployment("valkeys", lambda nodes: RedisServers(list(nodes)[:3]), REDIS | {"quorum"}),
     Deployment("zookeepers", ZooKeeperServers, ZOOKEEPER, markers=("peers",), features=features_on_zookeeper),

@@ -1,4 +1,4 @@
-"""Blocks that overlap, and blocks of compiled callers, which have no Python frames."""
+"""Exits of overlapping ``with`` blocks, and of blocks in compiled code that has no Python frames."""
 
 import _thread
 import asyncio
@@ -35,7 +35,7 @@ def is_shared(lock_type):
 
 
 def has_no_client(lock_type):
-    """The asyncio client of a compat lock is bound to the scenario's event loop."""
+    """Exclude the compat lock, whose asyncio client is bound to the scenario's event loop."""
     return lock_type.name != "compat"
 
 
@@ -70,7 +70,9 @@ def without_frames(*steps):
 
 
 class FramelessBlock:
-    """A block of a compiled coroutine. ``held`` is what its lock says just before the end."""
+    """Simulates ``async with`` in a compiled coroutine. ``held`` records ``lock.held`` just before
+    the exit.
+    """
 
     def __init__(self, lock):
         self.lock, self.held = lock, None
@@ -133,7 +135,7 @@ def test_destroyed_compiled_task_does_not_release_another_holders_block(scenario
         first, second = FramelessBlock(lock), FramelessBlock(lock)
         await first.begin()
         await second.begin()
-        # A coroutine that is collected runs the end of its block outside of any task.
+        # A garbage-collected coroutine runs ``__aexit__`` outside any task.
         closing = FramelessCoroutine.of(partial(lock.__aexit__, GeneratorExit, GeneratorExit(), None))
         asyncio.get_running_loop().call_soon(deque, closing, 0)
         await second.end()
@@ -274,10 +276,11 @@ def is_checkpoint(step):
 
 
 def is_object_count_stable(counts):
-    """Count the objects, and say whether they are about as many as after the warm-up.
+    """Record the number of live objects, and return whether it is close to the number after the warm-up.
 
-    An unconfirmed release keeps its lease until its reply is read, so the count waits for that. The requests
-    that a `RedLock` keeps for a slow server go away too, so the caller looks again. A leak only grows.
+    The count first waits for unconfirmed releases, which keep their leases until the reply is read. A
+    `RedLock` also keeps requests to a slow server for a while, so the caller retries: only a real leak stays
+    high.
     """
     eventually(lambda: not unconfirmed._state.pending, TIMEOUT)
     gc.collect()

@@ -21,7 +21,7 @@ from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.slow
 TIMEOUT = 30
-MIGRATION_LOCK = threading.Lock()  # a server-by-server search would miss a migrating key
+MIGRATION_LOCK = threading.Lock()  # blocks migration during a search of all servers, which could miss a key
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +79,7 @@ def failover(cluster, slot):
 
 
 def removal(cluster, slot):
-    """A new primary gets the slot, returns it and is removed. It is borrowed from the replicas."""
+    """Turn a replica into a new primary, move the slot to it and back, then remove that primary."""
     original_owner = slot_owner(cluster, slot)
     node = replica_of(cluster, original_owner)
     others = [other for other in cluster if other is not node]
@@ -114,12 +114,14 @@ class MovingKeys(RedisServers):
         keys = set()
         with MIGRATION_LOCK:
             for store in self._stores:
-                with suppress(BusyLoadingError):  # a new replica
+                with suppress(BusyLoadingError):  # a new replica may still be loading
                     keys.update(store.keys(f"*{self.name_filter}*"))
         return keys
 
     def _send(self, *command):
-        """``ASKING`` comes last, since a key that has not moved yet is missing on the new server."""
+        """Send a command to whichever server has its key. ``ASKING`` is tried last, because the importing
+        server would report an unmigrated key as missing.
+        """
 
         def try_each_server():
             with MIGRATION_LOCK:
@@ -132,8 +134,8 @@ class MovingKeys(RedisServers):
         return eventually(try_each_server, TIMEOUT)[1]
 
     def permanent_keys(self):
-        """A permit that is released while its keys are split stays listed as expired until the next
-        acquire.
+        """Return the keys without a TTL, except permit sets that hold only expired permits. A permit released
+        during a migration stays in its set until the next acquire.
         """
         found = [key for key in self._keys() if self._send("PTTL", key) == -1]
         return [key for key in found if not key.endswith(b":timeout") or self._send("ZCOUNT", key, 1, "+inf")]
@@ -173,14 +175,15 @@ def check_rules(scenario, first, is_over):
 @pytest.mark.parametrize("change", [reshard, failover, removal])
 def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    # An attempt that times out on a busy machine may leave its key, since a moving slot refuses the undo.
+    # Use a long node timeout: a timed-out attempt may leave its key behind, since a migrating slot refuses
+    # the undo.
     monkeypatch.setattr("redbolt._profile.options._DEFAULT_NODE_TIMEOUT", 10.0)
     caller_kinds = ("threads", "tasks") if engine_kind == "native" else ("tasks", "threads")
     is_over = threading.Event()
     with ExitStack() as stack:
         scenarios = []
         for lock_type, callers in zip(TYPES, cycle(caller_kinds)):
-            # In a cluster, the compat lock is redis-py's own.
+            # Skip the compat lock, which delegates to redis-py's own lock in a cluster.
             if lock_type.needs in REDIS and lock_type.name != "compat":
                 keys = stack.enter_context(closing(MovingKeys(cluster, [cluster.url])))
                 scenarios.append(
@@ -212,7 +215,7 @@ def move_away(cluster, slot):
 def test_an_unconfirmed_release_reaches_the_new_primary(engine_kind, cluster):
     slot = key_slot(b"order")
     lock = redbolt.Lock(cluster.url, "order", 600, engine=engine_kind, confirm_release=False, node_timeout=10)
-    assert not lock.locked()  # so that the acquire is not redirected
+    assert not lock.locked()  # refresh the slot map, so that the acquire is not redirected
     with lock:
         move_away(cluster, slot)
         assert raw(slot_owner(cluster, slot), "EXISTS", "order")

@@ -1,4 +1,4 @@
-"""The rules that every lock keeps with its default settings, however it is entered."""
+"""The rules that every lock type must follow with its default settings, in every entry style."""
 
 import gc
 import sys
@@ -14,7 +14,7 @@ from tests.conformance.scenario import Hold, wait_for_entry
 from tests.support.clients import eventually
 from tests.support.leases import wait_for_replies
 
-SHORT_WAIT = 0.05  # seconds for a waiter to join the queue, or to enter by mistake; a stall fails no test
+SHORT_WAIT = 0.05  # seconds allowed for a waiter to queue, or to enter wrongly; a stall cannot fail a test
 
 
 def is_loss(scenario, error):
@@ -148,7 +148,7 @@ def test_keys_expire_except_for_the_documented_ones(scenario):
 
 @rule("flat memory")
 def test_memory_does_not_grow_with_names(scenario, monkeypatch):
-    """A leak raises the peak by at least an object for each name. With a bounded cache, it levels off."""
+    """A leak adds at least one object per name, whereas a bounded cache levels off."""
     names, batches = 10, 40
     monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.001)
     earlier_blocks = set(idle_blocks._blocks)

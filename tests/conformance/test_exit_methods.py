@@ -48,7 +48,9 @@ def test_discarded_aexit_method_does_not_release_the_lock_when_its_task_ends(sce
 
 
 def patches_of(block, name):
-    """Each way to mock a method, on the class that defines it."""
+    """Yield a plain and an autospec patch of the method, each with the arguments that its mock should
+    receive.
+    """
     owner = next(kind for kind in type(block).__mro__ if name in vars(kind))
     yield mock.patch.object(owner, name), NO_ERROR
     yield mock.patch.object(owner, name, autospec=True), (block, *NO_ERROR)

@@ -54,7 +54,7 @@ def test_statements_and_tests_cited_in_guarantees_toml_exist():
 
 
 def named_tests_of_the_gate():
-    """The tests in the named files that have a case in the gate, as pytest collects them."""
+    """Return the tests that the CI gate runs from the files cited in guarantees.toml."""
     names = {test.partition("::")[0] for tests in CHECKED_BY.values() for test in tests}
     files = [path for path in TESTS.rglob("test_*.py") if path.name in names]
     command = [

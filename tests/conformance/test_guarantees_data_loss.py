@@ -1,4 +1,4 @@
-"""The guarantees of stocks and rate limiters end where the server loses data."""
+"""The guarantees of stocks and rate limiters hold only if the server loses no data."""
 
 import pytest
 

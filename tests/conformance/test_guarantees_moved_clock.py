@@ -56,9 +56,9 @@ def test_acquire_on_a_silent_server_fails_after_the_node_timeout(
 
         with listener.accept()[0] as connection:
             connection.settimeout(WAIT_TIMEOUT)
-            connection.recv(
-                1
-            )  # an earlier clock jump would count as a process stall, which extends a connect
+            # Wait for the first byte: a clock jump while connecting counts as a process stall, which
+            # extends the connect timeout.
+            connection.recv(1)
             clock(limit)
             with pytest.raises(NodesUnavailable, match=f"within {limit * 1000} ms"):
                 call.result(WAIT_TIMEOUT)
@@ -88,7 +88,9 @@ def test_release_without_a_quorum_of_replies_is_unconfirmed_after_the_node_timeo
 
 
 def test_a_release_counts_the_servers_that_never_had_the_token(make, valkeys):
-    """Two servers delete the token, which is no quorum of five without the two that had refused it."""
+    """Only two of five servers delete the token, so the quorum also needs the servers that refused the
+    acquire.
+    """
     for node in list(valkeys)[3:]:
         raw(node, "SET", "name", "other")
     lock = make([node.url for node in valkeys], timeout=LEASE, node_timeout=NODE_TIMEOUT)
@@ -124,7 +126,7 @@ def test_holder_paused_beyond_its_lease_is_replaced_and_gets_lock_lost(engine_ki
 
     with pytest.raises(LockLost), paused:
         clock(LEASE)
-        raw(valkey, "PEXPIRE", "name", 0)  # the server's clock has moved as well
+        raw(valkey, "PEXPIRE", "name", 0)  # expire the key on the server, too
         assert contender.acquire(blocking=False)
         assert not paused.held
 
@@ -149,7 +151,7 @@ def test_connection_with_an_unanswered_delete_is_eventually_reset(engine_of, clo
         call.result(WAIT_TIMEOUT)
         eventually(lambda: node.received("EVAL"), WAIT_TIMEOUT)
 
-        clock(31)  # the longest that a silent connection is kept
+        clock(31)  # past the maximum time that a silent connection is kept
         assert retired.wait(WAIT_TIMEOUT)
 
         clock(LEASE)

@@ -169,7 +169,9 @@ async def test_only_a_restart_grace_keeps_an_emptied_server_from_granting_twice(
 
 
 def play_turns_with(condition, runs):
-    """Play the first seeds of `Turns` that meet the condition. A run raises if it exceeds a limit."""
+    """Run the `Turns` simulation for the first ``runs`` seeds that meet the condition. A run raises if it
+    exceeds a limit.
+    """
     seeds = (seed for seed in itertools.count() if condition(Turns(seed, 0)))
     return [Turns(seed, 0).result(seed, mutant=None) for seed in itertools.islice(seeds, runs)]
 

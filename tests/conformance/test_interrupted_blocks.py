@@ -46,7 +46,7 @@ def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, r
 
 
 def is_outside_backends(point):
-    """The engines and the database connections have their own interrupt tests."""
+    """Exclude interrupt points in the engines and database connections, which have their own tests."""
     return not any(f"/{folder}/" in point[0].co_filename for folder in ("_pure", "_sql", "_zookeeper"))
 
 

@@ -14,7 +14,7 @@ from tests.conformance.servers import ZooKeeperServers
 from tests.conformance.test_unanswered_release import proxies  # noqa: F401
 from tests.support.clients import eventually
 
-GRACE = 0.2  # seconds to wait for a call that gives up too early
+GRACE = 0.2  # seconds to wait, so that a call that wrongly gives up has time to do so
 
 
 def is_plain(lock_type):
@@ -56,7 +56,7 @@ class Job:
 @pytest.fixture
 def job(proxies, scenario, case):  # noqa: F811
     yield Job(scenario, proxies, case[2])
-    redbolt.zookeeper.close()  # while the proxies still forward
+    redbolt.zookeeper.close()  # close the sessions before the proxies shut down
     redbolt.close()
 
 

@@ -1,6 +1,6 @@
 """A holder whose process is stopped for a second keeps its lock.
 
-Servers follow the real clock, so the pause is real, and all types go through it side by side.
+The servers use the real clock, so the pause takes real time. All lock types run concurrently.
 """
 
 import ctypes
@@ -27,12 +27,12 @@ pytestmark = [
 ]
 PAUSE = 1.0  # seconds
 WORK_SECONDS = 0.003  # seconds inside a block
-WAITS = 4  # after so many waits, the processes have found one another in the queue on the server
+WAITS = 4  # contended acquires until all processes use the server-side queue
 TIMEOUT = 30
 
 
 def types_on(deployment):
-    """The types that these servers have."""
+    """Return the lock types that this deployment supports."""
     return [one for one in TYPES if one.needs in deployment.capabilities]
 
 

@@ -30,8 +30,9 @@ pytestmark = pytest.mark.usefixtures("forced_engine")
 REFUSALS = (READONLY, NOSCRIPT, UNKNOWN_COMMAND)
 REPLICA_OPTIONS = {"replicas": 1, "node_timeout": TIMEOUT}
 DIRECT_REDIS = "quorum"  # only servers that a test can put a proxy in front of have this capability
-# A release needs the most runs to settle on its variant. On a server without a native delete, it is sent as a
-# script, then behind a probe of DELIFEQ and of DELEX, and then as the full script before its digest is used.
+# Warm-up runs until every command has settled on its variant. A release needs the most: on a server without a
+# native compare-and-delete, it is sent as a script, then behind probes of DELIFEQ and DELEX, then as the full
+# script, and only then by digest.
 WARM_UPS = 4
 
 
@@ -41,7 +42,7 @@ def supports_replicas(lock_type):
 
 
 def options_of(lock_type):
-    """All options that add something to a request."""
+    """Return all options that add an argument or a pipelined command to this type's requests."""
     options = {name: value for name, value in REPLICA_OPTIONS.items() if name not in lock_type.arguments}
     if "fence=True" in lock_type.features:
         options["fence"] = True
@@ -56,7 +57,7 @@ def arguments_of(command):
 def is_retry_of(command, first):
     if first[0] == b"EVALSHA":
         return arguments_of(command) == arguments_of(first)
-    # A script may take the place of a plain command: it has the key, the token and the length, if any.
+    # The retry of a plain command may be a script with the same key, token and TTL.
     values = {argument for argument in arguments_of(first) if argument not in (b"NX", b"PX", b"IFEQ")}
     return values <= set(arguments_of(command))
 
@@ -73,7 +74,9 @@ def assert_retried(proxy):
 
 @contextmanager
 def behind_refusing_proxy(case, valkey):
-    """Yield a scenario whose locks use all options, on open connections that know their variants."""
+    """Yield a scenario that uses all options, and its proxy. The connections are warmed up, so they have
+    chosen their command variants.
+    """
     deployment, lock_type, callers = case
     with (
         RefusingProxy(valkey) as proxy,
@@ -91,7 +94,7 @@ def behind_refusing_proxy(case, valkey):
 
 
 def refusals_of_attempts(lock_type):
-    """A plain SET has no fallback variant."""
+    """Return the errors that trigger a retry of this type's acquire. A plain SET has no fallback variant."""
     is_plain = lock_type.name in ("Lock", "RedLock", "MultiLock", "mixed MultiLock", "transaction")
     return (READONLY,) if is_plain else REFUSALS
 
@@ -193,7 +196,7 @@ async def awaited(call):
 
 
 def write(lock, value):
-    """Commit a value. For a lock of tasks, return the coroutine that does so."""
+    """Commit a value in a transaction. For an asyncio lock, return a coroutine that does so."""
 
     async def in_task():
         async with lock.transaction("data") as tx:
@@ -278,7 +281,7 @@ def cluster():
 
 
 def new_slot(cluster):
-    """A new name, its slot, the server that has the slot, and another one."""
+    """Return a new lock name, its slot, the server that owns the slot, and a different server."""
     name = f"order:{uuid.uuid4().hex}"
     slot = key_slot(name.encode())
 
@@ -320,6 +323,6 @@ def test_redirected_renewal_is_still_capped_by_max_hold(cluster, clock):
             with redis.Redis(target.host, target.port) as client:
                 return client.pipeline(transaction=False).execute_command("ASKING").pttl(name).execute()[1]
 
-        clock(20)  # 15 seconds are left, while the server's clock has hardly moved
+        clock(20)  # 15 s of max_hold remain, while the key's TTL is still about 30 s
         eventually(lambda: 0 < ttl_ms() < 16_000, TIMEOUT / 2)
         cluster.end_move(slot, source, target)

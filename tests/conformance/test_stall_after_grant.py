@@ -29,7 +29,9 @@ def can_be_waited_for(lock_type):
 
 
 class Stall:
-    """Moves the clock beyond a lease once: at the given point after it was armed, counted from 0."""
+    """Simulates one stall longer than a lease, at stall point number ``point`` after `arm`, counted
+    from 0.
+    """
 
     def __init__(self, clock, point=0):
         self.clock = clock
@@ -64,8 +66,10 @@ class Stall:
 
 
 def has_passed_the_lock_on(holder):
-    """Redis does not see the clock move. After an earlier stall it would keep the key of a holder whose lease
-    has run out, or that of a hand-off whose undo is dropped as too old.
+    """Whether the holder has released or handed off the lock, so that the stall may happen.
+
+    Redis does not see the clock jump. After an earlier stall, it would keep the key of the expired holder, or
+    the key of a hand-off whose undo is dropped as too old.
     """
     queue = getattr(holder.lock, "_wait_queue", None)
     return holder.ended.done() or (queue is not None and queue.handoffs > 0)
@@ -89,7 +93,8 @@ def hold_despite_stall(scenario, stall, style, has_to_wait):
     try:
         assert wait_for_entry([hold], TIMEOUT / 2)
     except LockLost:
-        assert scenario.type.name == "transaction"  # while it read its data
+        # Only a transaction can lose its lease here, during its read.
+        assert scenario.type.name == "transaction"
         assert stall.has_happened
         return
 
@@ -131,7 +136,7 @@ def test_waiting_thread_that_stalls_at_the_grant_enters_with_a_valid_lease(scena
     monkeypatch.setattr(acquire, "hold_if_valid", with_stall(acquire.hold_if_valid))
     monkeypatch.setattr(PendingAcquire, "grant", with_stall(PendingAcquire.grant))
 
-    # A thread that starts late finds the lock free, and never waits.
+    # Retry until the stall happens: a thread that starts late finds the lock free, and never waits.
     for _ in range(MAX_HOLDS):
         hold_despite_stall(scenario, stall, WITH_STATEMENT, has_to_wait=True)
         if stall.has_happened:

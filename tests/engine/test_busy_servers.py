@@ -96,7 +96,7 @@ def test_transient_error_does_not_mark_notifications_as_unsupported(
         assert (TRACKING_LOST, 1) not in [event[::3] for event in events]
         server.text = None
         eventually(lambda: reports_ttl(tracker, topic), what="the node tells of the key")
-        assert len(node.peers) >= 2  # the first connection was ended
+        assert len(node.peers) >= 2  # the error made the tracker reconnect
 
 
 @pytest.mark.parametrize("text", PERMANENT_ERRORS.values(), ids=PERMANENT_ERRORS)
@@ -131,7 +131,7 @@ BUSY_SCRIPT = "while redis.call('exists', KEYS[1]) == 1 do end"
 def test_a_tracker_started_on_a_busy_server_is_notified_after_the_script_ends(
     tracker_for: TrackerFactory,
 ) -> None:
-    """A real server that is busy until its script is killed."""
+    """A real server runs an endless script, and replies with BUSY until the script is killed."""
     with LocalNodes(1, config=("--busy-reply-threshold", "20")) as (node,):
         raw(node, "SET", "busy", "1")
         script = InBackground(lambda: run_script_until_killed(node.url))

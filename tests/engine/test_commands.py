@@ -56,7 +56,9 @@ YEAR_NS = 365 * 86_400_000_000_000
 
 
 class CommandCall(NamedTuple):
-    """A command with its arguments. A server receives ``plain``, or ``call`` after a script or its digest."""
+    """A command with its arguments, and what the server should receive: ``plain`` is the full argv of a
+    native command, and ``call`` is the arguments that follow a script or its digest.
+    """
 
     program: Command
     args: tuple[bytes, ...]
@@ -80,7 +82,7 @@ class CommandCall(NamedTuple):
             return [command(*self.plain)]
         digest = hashlib.sha1(self.script).hexdigest()
         encoded_variants = [command("EVALSHA", digest, *self.call), command("EVAL", self.script, *self.call)]
-        # ADD_TIME is not idempotent.
+        # ADD_TIME is not idempotent, so it is always sent with EVAL and never needs a fallback.
         return encoded_variants[1:] if self.program is ADD_TIME else encoded_variants
 
 
@@ -149,7 +151,7 @@ def attempt_with(
 def send_call(
     engine: Engine, invocation: CommandCall, key: bytes = KEY, limit: float = REQUEST_TIMEOUT
 ) -> Votes:
-    """Send the command as its lock does."""
+    """Send the command as a lock would: acquire commands as attempts, all others as plain requests."""
     if invocation.program is ACQUIRE_FOREVER:
         return attempt_with(engine, ACQUIRE_FOREVER, invocation.args[0], key=key, lease_ms=0, limit=limit)
     if invocation.program is REENTRANT_ACQUIRE:
@@ -414,7 +416,7 @@ def test_validity_is_unlimited_only_if_the_attempt_has_no_ttl(engine_of, clock, 
             assert votes.valid_until_ns == votes.started_ns + 10_000_000_000 - 102_000_000
         else:
             assert votes.valid_until_ns > now_ns() + 50 * YEAR_NS
-        # The lease is sent only if the command takes it as an argument.
+        # ACQUIRE_FOREVER takes no TTL argument, so no PX is sent even if a TTL is given.
         assert node.received("SET")[0].argv == (b"SET", KEY, OWNER, b"NX")
 
 
@@ -491,7 +493,7 @@ def test_undo_follows_an_unanswered_attempt_on_the_same_connection(
 
 @pytest.mark.timing
 def test_a_late_noscript_reply_does_not_acquire_the_lock_again_after_its_undo(engine_of) -> None:
-    """The node reports the unknown digest after the timeout: then only the undo may be sent."""
+    """NOSCRIPT arrives after the attempt has timed out, so the attempt must not be resent with EVAL."""
     with ScriptedNode(
         [expect("EVALSHA"), expect("EVAL"), send(NO_SCRIPT + b":0\r\n"), serve(by_command(EVAL=b":0\r\n"))]
     ) as node:
@@ -637,7 +639,7 @@ def assert_count_and_ttl(node: LocalNode, count: bytes, min_ms: int, max_ms: int
 
 
 def test_reentrant_set_count_sets_count_and_ttl_only_for_the_owner(engine: Engine, node: LocalNode) -> None:
-    # No key is created.
+    # Setting the count of a missing key does not create the key.
     assert node_votes(send_request(engine, REENTRANT_SET_COUNT, OWNER, b"20000", b"1")) == [NO]
     assert raw(node, "EXISTS", KEY) == 0
     attempt_with(engine, REENTRANT_ACQUIRE, OWNER, CHANNEL)
@@ -664,7 +666,7 @@ def test_retried_reentrant_release_gets_the_same_result_from_its_receipt(
         assert (node_votes(votes), votes.deleted) == ([YES], 1)
         assert raw(node, "EXISTS", KEY) == 0
     assert 19_000 < raw(node, "PTTL", LATCH) <= 20_000
-    assert next_message() == MESSAGE  # published once
+    assert next_message() == MESSAGE  # only the first of the three releases publishes a message
     assert node_votes(send_request(engine, DELETE_RECEIPT, key=LATCH)) == [YES]
     assert node_votes(send_request(engine, DELETE_RECEIPT, key=LATCH)) == [NO]
     assert send_request(engine, REENTRANT_RELEASE, *release_args).deleted == 0
@@ -716,7 +718,7 @@ def test_add_time_and_set_time_change_the_ttl_only_for_the_owning_token(
     assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-4000", b"0", b"0")) == [YES]
     assert_ttl(5_000, 6_000)
     assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-6001", b"0", b"0")) == [YES]
-    assert_ttl(5_000, 6_000)  # no time would be left
+    assert_ttl(5_000, 6_000)  # unchanged, because the new TTL would not be positive
     assert node_votes(send_request(engine, ADD_TIME, OWNER, b"-6001", b"0", b"1")) == [YES]
     assert raw(node, "EXISTS", KEY) == 0
 

@@ -63,7 +63,7 @@ def fill_and_make_mutator(items, item):
 
 @pytest.fixture
 def pool(unused_node):
-    """A pool that nothing wakes, so it opens no connection."""
+    """An idle connection pool that never opens a connection."""
     made = Pool((redbolt.Node.from_url(unused_node.url),))
     yield made
     made.maintenance.reset()

@@ -386,7 +386,9 @@ def test_custom_connection_falls_back_if_the_server_lacks_hello(
 
 @pytest.mark.timing
 def test_a_paused_server_stays_unavailable_until_it_answers_a_ping(valkey: LocalNode) -> None:
-    """The kernel accepts the connect, and this handshake needs no reply: so a PING must be answered first."""
+    """The kernel accepts connections for a paused server and the handshake is empty, so only a PING can show
+    that the server responds.
+    """
     lock = Lock(
         client_with(valkey, UserDefinedConnection, protocol=2, **_NO_SETINFO),
         "name",
@@ -427,7 +429,7 @@ def test_a_custom_connection_is_disconnected_only_on_close(valkey: LocalNode) ->
     ended: list[int] = []
 
     class Tunnelled(redis.connection.Connection):
-        """Stands for a class that closes a tunnel of its own in `disconnect`."""
+        """Simulates a connection class whose `disconnect` also closes a tunnel."""
 
         def disconnect(self, *args: Any, **kwargs: Any) -> None:
             super().disconnect(*args, **kwargs)
@@ -499,7 +501,7 @@ def test_a_child_has_none_of_its_parents_connections(valkey: LocalNode) -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 def test_fork_during_a_connect_closes_the_socket_in_the_child(valkey: LocalNode) -> None:
-    """Only the thread that makes the connection knows its socket, and the child does not have that thread."""
+    """The child must close the socket although the connect thread that owns it does not survive the fork."""
     with ScriptedNode(answer=by_command(SET=OK, HELLO=None, AUTH=None)) as silent:
         lock = Lock(
             client_with(silent, UserDefinedConnection, password="x", socket_timeout=1),
@@ -516,7 +518,7 @@ def test_fork_during_a_connect_closes_the_socket_in_the_child(valkey: LocalNode)
 
 
 def fds_connected_to(server: ScriptedNode, inodes: set[int]) -> set[int]:
-    """The descriptors of those sockets that are connected to the server."""
+    """Return the file descriptors of the sockets in ``inodes`` that are connected to the server."""
     found = set()
     for fd in (fd for fd, inode in open_sockets().items() if inode in inodes):
         with suppress(OSError), duplicate_socket(fd) as duplicate:

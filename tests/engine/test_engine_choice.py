@@ -174,7 +174,7 @@ first.join()
 
 @pytest.mark.slow
 def test_lock_can_be_created_while_another_thread_loads_the_core() -> None:
-    """While the core is being loaded, its classes exist before the data that they need."""
+    """During the core's import, its classes exist before their data is initialized, and must not be used."""
     environment = {**os.environ, "REDBOLT_ENGINE": "pure"}  # else the import would load the core
     done = subprocess.run(
         [sys.executable, "-c", SLOW_IMPORT_PROGRAM],

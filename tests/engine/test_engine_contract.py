@@ -173,8 +173,8 @@ def test_reply_to_an_undo_is_not_counted_for_the_next_request(engine_of) -> None
 
 
 def test_an_attempt_reports_which_nodes_may_have_executed_it(engine_of) -> None:
-    """Nodes that granted, sent an error or did not reply are included; refusing or unreachable ones
-    are not.
+    """`maybe_written` includes nodes that granted, sent an error or did not reply. It excludes nodes that
+    refused or were unreachable.
     """
     with ExitStack() as stack:
         replies = [OK, NIL, b"-OOM no room\r\n", SILENT]
@@ -223,7 +223,7 @@ def test_a_request_starts_no_threads(engine_of) -> None:
 
 
 def test_concurrent_threads_use_separate_connections(engine_of) -> None:
-    """Later threads reuse these connections."""
+    """Each of four concurrent threads gets its own connection, and later threads reuse the connections."""
     barrier = threading.Barrier(4)
 
     def reply_after_barrier(argv: Argv) -> bytes:

@@ -31,7 +31,7 @@ from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import Argv, Step, expect, expect_end, ignore_rest, send, split
 from tests.support.timing_checks import timing_check
 
-CHUNK_DELAY = 0.0003  # seconds between two pieces
+CHUNK_DELAY = 0.0003  # seconds between the chunks of a split reply
 RESP3_NIL = b"_\r\n"
 MISMATCH_MESSAGE = "the server's reply does not match the command"
 
@@ -97,7 +97,7 @@ VOTES = [
     Case(TYPE, b"+none\r\n", YES, "none"),
 ]
 
-# Well-formed replies that the command can never have.
+# Replies that are valid RESP, but that a real server never sends for the command.
 IMPOSSIBLE_REPLIES: dict[Command, tuple[bytes, ...]] = {
     ACQUIRE: (
         b":1\r\n", b":0\r\n", b":10000\r\n", b"$2\r\nOK\r\n", b"+QUEUED\r\n", b"+ok\r\n", b"+OK \r\n",
@@ -208,7 +208,8 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
                 split(case.reply, *offsets, pause=CHUNK_DELAY),
                 ignore_rest(),
             ]
-            # A script ends only when the client disconnects. All nodes stay, so that each has its own port.
+            # Keep all nodes open until the end, so that no port, and hence no cached engine, is reused. Each
+            # node's script ends only when its client disconnects.
             node = stack.enter_context(ScriptedNode(script, answer=by_command()))
             engines.append(warmed_up(engine_of(node.url), case.program))
             check_votes(case, send_command(engines[-1], case.program), offsets)

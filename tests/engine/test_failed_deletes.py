@@ -113,7 +113,7 @@ def test_failed_delete_is_retried_until_it_succeeds(make, valkey, error_proxy, t
     assert raw(valkey, "EXISTS", KEY)
     error_proxy.error = ""
     eventually(lambda: not raw(valkey, "EXISTS", KEY))
-    lock.release()  # the token is gone, but the lock was not lost
+    lock.release()  # does not raise LockLost, because our own retry deleted the token
 
 
 def test_a_release_reaches_a_server_that_was_busy_with_a_script(make, valkey) -> None:
@@ -151,7 +151,7 @@ def test_failed_undo_is_retried_for_each_lock_type(
     options = {"engine": engine_kind, "node_timeout": NODE_TIMEOUT}
     other = LOCKS["write" if lock_type == "read" else lock_type](redbolt, valkey.url, **options)
     with other:
-        pass  # the scripts are in the cache
+        pass  # loads the scripts into the server's cache
 
     async def result(value):
         return value if mode == "threads" else await value
@@ -203,7 +203,7 @@ def test_delete_is_not_retried_after_a_permanent_error(engine_of, error_proxy, t
 
 
 def test_undo_of_a_rejected_attempt_is_not_retried(engine_of, error_proxy) -> None:
-    """Otherwise a busy program would accumulate thousands of undos while its server is loading."""
+    """Retrying would make a busy program accumulate thousands of undos while its server is loading."""
     engine = engine_of(error_proxy.url)
     error_proxy.error = LOADING
     assert node_votes(attempt(engine, lease=60)) == [FAULT]
@@ -212,7 +212,9 @@ def test_undo_of_a_rejected_attempt_is_not_retried(engine_of, error_proxy) -> No
 
 
 def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, valkey) -> None:
-    """The error is treated as an unknown command, and the next variant finds the first variant's write."""
+    """The server executes the attempt, but the proxy's error causes a fallback to the next variant. That
+    variant is refused because of the first write, which must still be undone.
+    """
 
     class SingleErrorProxy(ErrorProxy):
         def _forward(self, argv: Argv) -> bytes:
@@ -230,7 +232,7 @@ def test_an_attempt_that_a_proxy_answers_with_an_error_is_undone(engine_kind, va
 
 
 def test_proxy_timeout_error_is_not_treated_as_an_unknown_command(engine_of, error_proxy) -> None:
-    """The next variant would execute the command a second time."""
+    """Falling back to the next variant could execute the command a second time."""
     engine = warmed_up(engine_of(error_proxy.url), EXTEND)
     error_proxy.error = TIMED_OUT
     assert node_votes(send_request(engine, EXTEND, TOKEN, b"1000")) == [FAULT]
@@ -242,7 +244,7 @@ def test_proxy_timeout_error_is_not_treated_as_an_unknown_command(engine_of, err
 
 
 class DeleteErrorProxy(ErrorProxy):
-    """Only deletes get the error."""
+    """An `ErrorProxy` that fails only deletes, and always forwards SET and PING."""
 
     def _forward(self, argv: Argv) -> bytes:
         if argv[0] in (b"SET", b"PING"):
@@ -304,7 +306,7 @@ def test_successful_release_cancels_the_background_retry(engine_of, error_proxy)
     assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
     error_proxy.error = ""
     assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
-    assert not engine.pending(TOKEN) or error_proxy.received("EVAL")  # unless the watchdog was quicker
+    assert not engine.pending(TOKEN) or error_proxy.received("EVAL")  # or the retry was already sent
 
 
 @pytest.mark.parametrize("mode", APIS)

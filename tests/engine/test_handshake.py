@@ -90,7 +90,7 @@ def test_the_handshake_sends_only_the_commands_that_the_settings_need(
 def test_handshake_falls_back_to_auth_if_the_server_lacks_hello(
     engine_kind: str, missing: bytes | Step
 ) -> None:
-    """One attempt is enough: the same request connects again, and later connections do not send HELLO."""
+    """The first acquire reconnects without HELLO and succeeds. Later connections skip HELLO too."""
     settings = {"protocol": 3, "username": "u", "password": "sesame", "db": 1, "client_name": "me"}
     plain = [b"AUTH u sesame", b"SELECT 1", b"CLIENT SETNAME me"]
     with ScriptedNode(answer=responder(HELLO=missing)) as server:

@@ -30,7 +30,7 @@ MS = 1_000_000
 
 @pytest.fixture
 def remote_servers(tmp_path, monkeypatch):
-    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # or many clients load the system's CAs at once
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # avoids loading the system's CAs for each client
     with DistantServers(tmp_path) as servers:
         yield servers
         redbolt.close()
@@ -61,7 +61,7 @@ def test_timeout_of_a_command_delayed_by_a_blocked_loop_starts_when_it_is_sent(
 
     async def use():
         await semaphore.set_permits(1)
-        assert await semaphore.acquire(blocking=False)  # posts a cleanup, to go with the next command
+        assert await semaphore.acquire(blocking=False)  # defers a cleanup until the next command
         clock(7)
         if timers_first:
             await asyncio.sleep(0.06)  # lets the loop's timer send the cleanup separately
@@ -129,7 +129,8 @@ def test_sentinel_and_cluster_locks_work_with_default_timeouts_at_high_rtt(remot
         url, api = case
         if api is redbolt.asyncio:
             url = url.replace("//:", "//default:")  # a separate engine from the threaded case
-        lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=engine_kind)  # not in a slot of the seed
+        # The seed node lacks this slot.
+        lock = api.Lock(url, f"{{a}}:{api.__name__}", 600, engine=engine_kind)
         assert await awaited(lock.acquire(blocking=False))
         idle.wait()
         await awaited(lock.release())
@@ -182,7 +183,7 @@ def test_first_call_times_out_after_a_second_unless_node_timeout_is_given(
 ):
     with FaultProxy(valkey) as proxy:
         proxy.hold()
-        # Must not share a profile with node_timeout=0.05.
+        # Cache the profile with the default timeout first: a lock with node_timeout=0.05 must not reuse it.
         RedLock([proxy.url], "name", 0.8, engine=engine_kind)
         lock = RedLock([proxy.url], "name", 0.8, engine=engine_kind, **options)
         with timing_check():

@@ -56,7 +56,7 @@ def test_unsolicited_reply_is_never_matched_to_the_next_command(engine_of, clock
 
 
 def assert_refused_on_new_connection(engine: Engine, node: ScriptedNode) -> None:
-    """Attempts fail until one is refused on a new connection. None is granted."""
+    """Retry until an attempt is refused on a new connection, and check that no attempt is granted."""
     seen: list[int] = []
 
     def refused() -> bool:

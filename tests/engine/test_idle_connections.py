@@ -86,7 +86,7 @@ def test_redlock_is_fast_after_the_idle_connections_to_all_nodes_are_dropped(
             lock.release()
             with timing_check():
                 assert time.monotonic() - started < 0.25 + 0.3 * SLACK
-            if lease is not None:  # a reply that is due while the clock jumps would be late
+            if lease is not None:  # await outstanding replies, or the clock jump would time them out
                 eventually(lambda lease=lease: not lock._lock_engine.pending(lease.value))
             clock(600)
             for middlebox in middleboxes:

@@ -108,7 +108,7 @@ def test_tracker_opens_no_connection_until_a_key_is_tracked(make_tracker) -> Non
         tracker.wake()
         assert tracker.wait(now_ns() + SECOND_NS) == []
         tracker.close()
-        assert fd_count() <= before + 2  # descriptors that wake the tracker
+        assert fd_count() <= before + 2  # allows two descriptors for waking the tracker
         assert node.peers == []
         assert engine.unavailable() == 0
 

@@ -94,7 +94,7 @@ def test_an_unresponsive_node_is_reported_as_tracking_lost(make_tracker, valkeys
         assert took < 0.05 * SLACK + TOLERANCE
         assert engine.unavailable() == 0b10
         tracker.track(KEY, 0b10, SHORT_TIMEOUT_NS)
-        assert tracker.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # at once
+        assert tracker.wait(now_ns()) == [(TRACKING_LOST, 1, 0, 0)]  # reported without waiting
         votes = attempt(engine, quorum=2)
         assert node_votes(votes) == [YES, FAULT]
         assert causes(votes)[1].startswith("left out until it answers again: no answer within")
@@ -172,7 +172,7 @@ def test_tracking_on_a_silent_connection_reports_tracking_lost_each_time(make_tr
 @pytest.mark.timing
 @pytest.mark.slow
 def test_a_node_that_only_a_tracker_found_unresponsive_recovers(make_tracker, valkey: LocalNode) -> None:
-    """When the node resumes, the tracker has dropped its connection, and the engine awaits no reply."""
+    """The tracker drops its connection before the node resumes, so only a probe can detect the recovery."""
     engine, tracker = make_tracker(valkey.url)
     track_key(tracker)
     send_request(engine, TTL)
@@ -286,7 +286,7 @@ def test_a_server_without_tracking_support_is_asked_only_once(make_tracker, limi
         with timing_check():
             for _ in range(3):
                 tracker.track(KEY, 1, LONG_TIMEOUT_NS)
-                assert tracker.wait(now_ns()) == [lost]  # at once
+                assert tracker.wait(now_ns()) == [lost]  # reported without waiting
             assert len(node.peers) == peers == 1
             assert engine.unavailable() == 0
         assert node_votes(attempt(engine)) == [YES]
@@ -392,7 +392,9 @@ def test_a_tracker_outlives_the_connections_of_its_engine(
 
 
 def test_undo_is_never_sent_on_a_trackers_connection(make_tracker) -> None:
-    """An idle tracker would not read the reply. Here the watchdog's own connection hangs in its handshake."""
+    """An idle tracker would never read the undo's reply, so its connection is not used even though the
+    watchdog's own connection hangs in the handshake.
+    """
     attempted = [expect("SELECT"), send(OK), expect("SET"), hang_up()]
     answer = by_command(PTTL=b":-2\r\n")
     with ScriptedNode(
@@ -458,7 +460,7 @@ def test_no_descriptor_is_left_when_the_engine_is_closed(engine_of, valkeys: Loc
     for tracker in trackers[:2]:
         tracker.close()
     engine.close()
-    assert eventually(lambda: fd_count() <= before + 7)  # the last tracker is in use
+    assert eventually(lambda: fd_count() <= before + 7)  # the third tracker keeps its 7 descriptors
     tracker = trackers[2]
     tracker.track(b"another", 0b11111, LONG_TIMEOUT_NS)
     next_events(tracker, 5)
@@ -533,7 +535,7 @@ def test_custom_connection_reports_a_server_without_tracking_support() -> None:
             engine.close()
 
 
-@pytest.mark.optional  # openssl
+@pytest.mark.optional  # needs the openssl command
 def test_tracking_works_over_tls(tmp_path: Path, valkey: LocalNode) -> None:
     with TlsProxy(valkey, Certificate(tmp_path)) as front:
         node = redbolt.Node.from_url(f"rediss://localhost:{front.port}?ssl_ca_certs={front.ca}")

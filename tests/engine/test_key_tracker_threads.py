@@ -44,7 +44,7 @@ def test_wait_with_an_expired_deadline_returns_the_available_events(make_tracker
     engine, tracker = make_tracker(valkey.url)
     track_key(tracker)
     raw(valkey, "SET", KEY, "x")
-    raw(valkey, "PING")  # the server sends the notification before it reads another request
+    raw(valkey, "PING")  # once PING returns, the server has sent the notification
     assert tracker.wait(0) == [key_changed_event(engine)]
 
 
@@ -189,7 +189,7 @@ def test_a_forked_child_cannot_use_the_trackers_of_its_parent(make_tracker, valk
     assert tracker.wait(now_ns() + SECOND_NS) == []  # the tracker was woken before the fork
     assert raw(valkey, "EXISTS", KEY) == 0
     raw(valkey, "SET", KEY, "x")
-    # The child has neither read nor closed the connection.
+    # The parent still gets notifications, so the child has neither read from nor closed its connection.
     assert next_events(tracker) == [key_changed_event(engine)]
     assert engine.unavailable() == 0
 
@@ -203,7 +203,7 @@ def test_fork_in_a_signal_handler_aborts_the_wait_only_in_the_child(make_tracker
         signal.setitimer(signal.ITIMER_REAL, 0.03)
         try:
             events = tracker.wait(now_ns() + SECOND_NS // 5)
-        except RuntimeError:  # the child
+        except RuntimeError:  # raised only in the child process
             os._exit(0 if pids == [0] else 1)
         finally:
             if pids == [0]:
@@ -336,7 +336,7 @@ def test_interrupts_at_arbitrary_moments_leak_no_keys_or_descriptors(
         for number in range(150):
             key = b"key %d" % number
             votes = engine.votes()
-            tracker.wait(0)  # replaces the connections: their finalizer would swallow an interrupt
+            tracker.wait(0)  # replace old connections now, or their finalizer could swallow the interrupt
             try:
                 interrupt_after(1e-5 + (number % 50) * 2e-5 * count)
                 for iteration in range(1000):

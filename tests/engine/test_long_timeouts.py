@@ -57,7 +57,7 @@ def test_a_timed_out_release_is_retried_if_the_watchdog_runs_before_the_caller_r
 
     def put_back_late(pool, *arguments):
         monkeypatch.setattr(Pool, "check_in", check_in)
-        send_request(engine, RELEASE, b"another token")  # its reply ends the watchdog's checks of the node
+        send_request(engine, RELEASE, b"another token")  # a reply stops the watchdog from probing the node
         eventually(lambda: pool.maintenance.due_ns == NEVER and WATCHDOG.wake_ns, what="the watchdog sleeps")
         check_in(pool, *arguments)
 

@@ -43,7 +43,7 @@ def resident_kib() -> int:
 @on_loop
 async def test_memory_does_not_grow_over_many_requests(valkey: LocalNode) -> None:
     """The requests include attempts that are refused, cancelled before or after their result, or dropped."""
-    asyncio.get_running_loop().set_debug(False)  # debug mode would take most of the time
+    asyncio.get_running_loop().set_debug(False)  # asyncio's debug mode would make this test slow
     client = LoopClient(native_engine(valkey.url))
     tracker = LoopClient(native_engine(valkey.url), True)
 
@@ -99,7 +99,7 @@ async def test_a_dropped_future_is_kept_alive_only_until_its_result(valkey: Loca
 
 @on_loop
 async def test_the_fallback_of_a_release_is_unaffected_by_another_tasks_attempt() -> None:
-    """The delete is sent once in each variant, and its result counts the deleted token."""
+    """The release tries each variant exactly once, and still reports that it deleted the token."""
     proceed = threading.Event()
     script = [
         expect("SET"), send(OK), expect("DELIFEQ"), expect("SET"), wait(proceed),

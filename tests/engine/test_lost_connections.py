@@ -80,7 +80,7 @@ def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connect
 def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
     actors, engine_of, middlebox, valkey, clock, lost
 ):
-    """By then, the retry of a job may hold the lock with the same token."""
+    """A lost release must not be resent that late: a retried job may hold the lock with the same token."""
     lock = actors.lock_on(middlebox.url, timeout=600, node_timeout=1)
     if lost == "acquire":
         assert not lock.locked()
@@ -205,7 +205,7 @@ def test_waiter_with_pending_token_backs_off_between_queue_joins(actors, valkeys
 @each_api
 @pytest.mark.slow
 def test_after_one_timeout_no_call_waits_for_the_lost_connection(actors, middlebox):
-    """The node timeout is so long that no call could succeed in time if it used the lost connection."""
+    """A call on the lost connection would block for 3 s, so a reply within 2 s proves a new connection."""
     lock = actors.lock_on(middlebox.url, node_timeout=3)
     assert not lock.locked()
     middlebox.forget()

@@ -21,7 +21,7 @@ FAILURE_MODES = ["other words", "hang-up", "silence", "closed port", "new passwo
 
 
 class RefusingProxy(Middlebox):
-    """Forwards its open connections, and makes new ones fail in the mode that `fail` sets."""
+    """A proxy that keeps forwarding open connections, but fails new ones in the mode passed to `fail`."""
 
     def __init__(self, node):
         self.mode = None
@@ -151,7 +151,7 @@ def test_call_whose_connect_hangs_still_has_time_to_borrow_a_connection(engine_k
         assert not task_lock.locked()
         refusing_proxy.fail("silence")
         eventually(is_answered, timeout=10)
-        assert not task_lock.locked()  # the event loop has the connection again
+        assert not task_lock.locked()  # moves the only connection back to the event loop
 
         clock(2)
         tries = len(refusing_proxy.failed_clients)

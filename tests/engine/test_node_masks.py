@@ -59,7 +59,8 @@ def test_only_nodes_in_the_mask_get_an_undo_or_time_out(engine_of) -> None:
             assert node_votes(votes) == [YES, FAULT, OPEN]
         assert votes.verdict == UNDECIDED
         with timing_check():
-            assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")  # from the first request
+            # The first SET may time out.
+            assert engine.unavailable() & 0b101 == 0 or silent[1].received("SET")
         eventually(lambda: [command for command in good.received("EVAL") if TOKEN in command.argv])
         eventually(lambda: [command for command in silent[0].received("EVAL") if TOKEN in command.argv])
         assert [command for command in silent[1].received() if TOKEN in command.argv] == []

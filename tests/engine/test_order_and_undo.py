@@ -51,7 +51,7 @@ def deletes(node: ScriptedNode, token: bytes = TOKEN) -> list[Received]:
 @pytest.mark.timing
 @pytest.mark.parametrize("command", [RELEASE, EXTEND], ids=lambda command: command.name)
 def test_write_is_queued_behind_another_threads_unanswered_write_of_the_token(engine_of, command) -> None:
-    """The second writer does not wait, because the first thread reads the reply."""
+    """The queued write returns a fault immediately, because only the first thread reads that connection."""
     arrived, proceed = threading.Event(), threading.Event()
     first = [expect("SET"), tell(arrived), wait(proceed), send(OK), serve(by_command(EVAL=b":1\r\n"))]
     with ScriptedNode(first, answer=by_command(SET=OK)) as node:
@@ -98,7 +98,7 @@ def test_write_uses_the_connection_that_has_an_unanswered_write_of_its_token(eng
         expect("SET"),
         tell(opened[0]),
         expect("EVAL"),
-        expect("EVAL"),  # the node replies only after this
+        expect("EVAL"),  # the node withholds its replies until this release arrives
         send(OK, b":1\r\n", b":0\r\n"),
         expect_end(),
     ]
@@ -130,7 +130,7 @@ def test_write_uses_the_connection_that_has_an_unanswered_write_of_its_token(eng
 
 
 def serve_set(answer: Callable[[Argv], Step | bytes]) -> Callable[[Argv], Step | bytes]:
-    """Answer SET with ``answer``; if that is a step, send OK after it."""
+    """Return a handler that answers SET with ``answer(argv)``. A `Step` result is run, then OK is sent."""
 
     def respond(argv: Argv) -> Step | bytes:
         if argv[0] != b"SET":
@@ -222,7 +222,7 @@ def test_failed_attempt_is_undone_on_nodes_that_may_have_executed_it(engine_of) 
 
 
 def test_granted_attempt_is_not_undone(engine_of) -> None:
-    """Nodes that replied too late, or with an error, get no undo either."""
+    """Not even the nodes that replied late or with an error get an undo."""
     with ExitStack() as stack:
         replies = [OK, OK, error("OOM no room"), NIL, None]
         nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=reply))) for reply in replies]
@@ -336,7 +336,7 @@ def test_an_undo_is_pending_until_the_key_expires(engine_of, clock, elapsed: flo
 
 
 def attempt_while_refusing(engine: Engine, proxy: FaultProxy, node: ScriptedNode) -> None:
-    """Lose the connection during an attempt, while the proxy refuses another one."""
+    """Reset the connection during an attempt, and make the proxy refuse new connections."""
     proxy.hold("down")
     lost = InBackground(lambda: attempt(engine))
     eventually(node.received, what="it has come through")

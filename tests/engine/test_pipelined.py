@@ -70,7 +70,9 @@ def test_oversized_pipelined_reply_is_skipped_and_reported_as_too_long(
 def test_pipelined_replies_come_from_the_last_send_after_a_fallback(
     engine_kind: str, valkey: Any, command: Any
 ) -> None:
-    """After NOSCRIPT the whole packet is sent again. The earlier replies were not read under the lock."""
+    """After NOSCRIPT the whole packet is resent. The first replies must be discarded, because their commands
+    ran without the lock.
+    """
     engine, client = engine_of(engine_kind, valkey.url), client_of(valkey)
     extra = (b"channel",) if command is REENTRANT_ACQUIRE else ()
     for iteration in range(3):
@@ -146,7 +148,9 @@ def test_burst_of_pipelined_reads_is_throttled(engine_kind: str, valkey: Any) ->
 
 
 def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind: str, node: Any) -> None:
-    """The first release on a connection may be sent twice, and then only one of the two finds the token."""
+    """The first release on a connection may be sent twice. It must report the delete, although only one of
+    the two commands finds the token.
+    """
 
     async def main() -> None:
         engine = loop_engine(engine_of(engine_kind, node.url))
@@ -163,7 +167,7 @@ def test_a_release_reports_its_delete_if_an_attempt_follows_at_once(engine_kind:
 
 
 def test_attempt_is_undone_if_its_pipelined_commands_get_no_reply(engine_kind: str, valkey: Any) -> None:
-    """The connection ends right behind the first reply."""
+    """The proxy resets the connection instead of forwarding the reply to the pipelined GET."""
     client = client_of(valkey)
     with FaultProxy(valkey) as proxy:
         engine = engine_of(engine_kind, proxy.url)

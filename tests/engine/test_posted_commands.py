@@ -172,7 +172,7 @@ def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
         engine = engine_of(node.url)
         attempt(engine)
         post(engine)
-        eventually(lambda: node.received("DEL"))  # the node never replies to it
+        eventually(lambda: node.received("DEL"))  # the DEL stays unanswered
         assert not engine.pending(LATCH)
         assert not engine.pending(TOKEN)
         assert not engine.pending(b"")
@@ -221,7 +221,7 @@ def test_connection_that_never_answers_a_posted_command_is_replaced(engine_of) -
         eventually(lambda: node.received("DEL"))
         votes = attempt(engine, limit=0.05)
         with timing_check():
-            assert node_votes(votes) == [FAULT]  # the attempt's reply would come after the missing reply
+            assert node_votes(votes) == [FAULT]  # the attempt is stuck behind the unanswered DEL
         assert node_votes(eventually(lambda: _attempt_expecting_grant(engine), 10)) == [YES]
         assert [command for command in node.received("DEL") if command.connection] == []
 
@@ -274,7 +274,7 @@ def test_delay_before_a_posted_command_is_sent_does_not_time_out_the_node(engine
 
 
 def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
-    """A delayed write could follow the release of its token."""
+    """A delayed write could reach the server after its token's release, and recreate the key."""
     clock(3600)
     engine = engine_of(valkey.url)
     attempt(engine, b"first", b"first")
@@ -284,7 +284,7 @@ def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
 
 
 def withholding_the_write(answer):
-    """Answers the SET of TOKEN only together with its delete."""
+    """Wrap a handler so that the reply to the SET of TOKEN is withheld until the token's delete arrives."""
     withheld = []
 
     def withhold(argv: Argv):
@@ -312,7 +312,7 @@ def test_a_delete_follows_a_posted_write(engine_of) -> None:
 
 
 def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
-    """With several connection sets, the delete uses the write's set, even if no thread awaits the write."""
+    """The delete uses the posted write's connection, although another idle connection is next in the pool."""
     held_back = threading.Event()
 
     def answer_late(peer: Peer) -> None:
@@ -406,7 +406,7 @@ def test_delayed_post_sent_with_an_undo_does_not_time_out_the_node(engine_of, va
         engine = engine_of(proxy.url)
         attempt(engine)
         proxy.delay(down=0.1)
-        with engine._pool.lock:  # the watchdog finds both commands after the clock jump
+        with engine._pool.lock:  # blocks the watchdog, so that it sends both commands together
             post(engine)
             clock(1.1)
             engine.undo(KEY, TOKEN)

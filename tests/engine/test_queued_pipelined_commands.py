@@ -8,7 +8,9 @@ from tests.support.requests import KEY, TOKEN, InBackground, attempt
 
 
 def test_replies_stay_matched_after_a_queued_request_with_pipelined_commands(engine_of, valkey):
-    """An unexpected reply would be matched to the next command, or would close the connection."""
+    """If the engine did not expect the pipelined ECHO's reply, it would match that reply to the next command
+    or close the connection.
+    """
 
     def connections():
         return {

@@ -20,7 +20,7 @@ IMPLEMENTATIONS = {"python": quorum_rules, "core": core}
 
 
 def vote_tallies():
-    """All votes of up to 7 nodes: nodes, quorum, yes, no, still open (the rest are faults)."""
+    """Yield every tally for up to 7 nodes as (nodes, quorum, yes, no, unanswered); the rest are faults."""
     for nodes in range(1, 8):
         for quorum in range(1, nodes + 1):
             for yes, no, still_open in itertools.product(range(nodes + 1), repeat=3):
@@ -29,7 +29,7 @@ def vote_tallies():
 
 
 def possible_verdicts(nodes: int, quorum: int, yes: int, no: int, still_open: int) -> set[int]:
-    """The verdicts that are possible once the open nodes have replied."""
+    """Return the verdicts that are possible once the ``still_open`` remaining nodes have replied."""
     found = set()
     for more_yes in range(still_open + 1):
         for more_no in range(still_open - more_yes + 1):

@@ -19,7 +19,7 @@ from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 
-MAX_IDLE_ENGINES = 3  # per server; these stay connected
+MAX_IDLE_ENGINES = 3  # how many idle engines per server keep their connections
 
 
 @pytest.fixture
@@ -139,7 +139,7 @@ def test_eviction_does_not_affect_a_holder_or_a_waiter(make, server: LocalNode, 
 def test_engine_with_a_pending_undo_is_not_evicted(
     make, engine_kind: str, server: LocalNode, clock, monkeypatch
 ) -> None:
-    monkeypatch.setattr(registry, "_IDLE_TIMEOUT_NS", 30_000_000_000)  # this undo is given up after a minute
+    monkeypatch.setattr(registry, "_IDLE_TIMEOUT_NS", 30_000_000_000)  # shorter than the undo's 60 s lifetime
     raw(server, "SET", "name", "token")
     with FaultProxy(server) as proxy:
         use_many_credentials(make, proxy.url)
@@ -151,7 +151,7 @@ def test_engine_with_a_pending_undo_is_not_evicted(
         for number in range(MAX_IDLE_ENGINES):
             engine_for((redbolt.Node.from_url(tenant_url(proxy.url, f"new{number}")),), engine_kind)
         expire_idle_until(clock, lambda: engine_count() <= MAX_IDLE_ENGINES + 1)
-        clock(2)  # a freed engine would have given up by now
+        clock(2)  # long enough for an evicted engine to drop its undo
         assert engine_count() == MAX_IDLE_ENGINES + 1
         proxy.accept()
         eventually(lambda: not raw(server, "EXISTS", "name"))

@@ -224,7 +224,7 @@ def test_holder_extends_and_releases_if_allowed_and_otherwise_gets_the_server_er
             assert not raw(failing_server, "EXISTS", NAME)
         else:
             assert_extend_and_release_fail(lock, error_code)
-    if error_code in ERRORS_ALLOWING_DELETES:  # the native command is tried again, and works
+    if error_code in ERRORS_ALLOWING_DELETES:  # after the error, extend goes back from scripts to SET
         assert lock.acquire()
         assert lock.extend(20)
         scripts = command_calls(failing_server, "EVAL", "EVALSHA")
@@ -261,7 +261,7 @@ def assert_extend_and_release_fail(lock: Any, error_code: str) -> None:
 def test_blocking_acquire_retries_after_rare_transient_errors(
     engine_kind: str, text: str, lock_type: str
 ) -> None:
-    """The waiter also retries if the script engine wraps the error."""
+    """The last two cases are READONLY errors that the server's Lua engine has wrapped in its own text."""
     errors_left = 3
     acquire_scripts = [variant[1] for variant in REENTRANT_ACQUIRE.variants]
 

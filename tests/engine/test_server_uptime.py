@@ -44,7 +44,7 @@ class UptimeServer:
 
 
 def try_acquire(url: str, engine_kind: str) -> bool:
-    """Whether the lock can be acquired. On return no write is unanswered: the test may move the clock."""
+    """Try to acquire and release the lock, then wait for all replies so that the clock can safely jump."""
     token = secrets.token_bytes(16)
     options: dict[str, Any] = {"restart_grace": GRACE, "node_timeout": 2 * SLACK, "blocking": False}
     lock: Any = redbolt.Lock(url, "name", 10, engine=engine_kind, **options)

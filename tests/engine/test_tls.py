@@ -37,7 +37,7 @@ from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 from tests.support.tls import Certificate, TlsProxy
 
-pytestmark = pytest.mark.optional  # openssl, and redis-server for a server with TLS
+pytestmark = pytest.mark.optional  # needs the openssl command, and redis-server for its TLS support
 
 
 @pytest.fixture(scope="module")
@@ -66,7 +66,7 @@ class TlsNode:
 
 @pytest.fixture(scope="module")
 def tls_server() -> Iterator[TlsNode]:
-    """The system's Redis: the Valkey of the wheel is built without TLS."""
+    """A TLS server run by the system's redis-server, because the Valkey wheel is built without TLS."""
     if shutil.which("redis-server") is None:
         pytest.skip("redis-server is not installed (Debian: apt-get install redis-server)")
     with LocalNodes(server="redis-server", tls=True) as nodes:
@@ -135,7 +135,7 @@ def test_redlock_works_with_a_mix_of_tls_and_plain_nodes(
 def test_a_client_certificate_is_presented(engine_kind: str, tls_server: TlsNode) -> None:
     raw(tls_server.node, "CONFIG", "SET", "tls-auth-clients", "yes")
     try:
-        # With TLS 1.3 the server may hang up before its alert is read. The cause is unknown then.
+        # With TLS 1.3 the server may hang up before its alert is read, so a plain disconnect also passes.
         with pytest.raises((SetupError, NodesUnavailable), match=r"\[SSL: |reset|closed|EOF|pipe"):
             Lock(tls_server.url(), "name", engine=engine_kind).acquire(blocking=False)
         cert_options = f"&ssl_certfile={tls_server.path}&ssl_keyfile={tls_server.key}"
@@ -355,7 +355,7 @@ def test_commands_larger_than_the_send_buffer_arrive_intact_over_tls(tls_server:
     assert Lock(node, names[0], timeout=30, node_timeout=5).acquire(blocking=False)
     tls_server.node.pause()
     try:
-        for name in names:  # the server is paused, so these stay in the client's and the TLS buffers
+        for name in names:  # the server is paused, so the undos pile up in the client's buffers
             engine.undo(name.encode(), b"token")
         acquires = [InBackground(Lock(node, name, timeout=30, node_timeout=5).acquire) for name in names[1:3]]
     finally:
@@ -373,7 +373,7 @@ def tls_pair(certificate: Certificate) -> tuple[ssl.SSLSocket, ssl.SSLSocket]:
 
 
 def test_tls_socket_recv_returns_all_data_that_is_already_decrypted(certificate: Certificate) -> None:
-    """poll() does not report data that is already decrypted."""
+    """poll() does not report data in OpenSSL's buffer, so `recv` must drain it or the reader would hang."""
     client, server = tls_pair(certificate)
     with client, server:
         server.sendall(b"x" * 10_000)
@@ -449,7 +449,7 @@ def test_interrupted_acquires_over_tls_leave_no_keys(
         result = json.loads(finish(process))
     assert result["wrong"] == []
     with timing_check():
-        assert result["worst"] < 0.25 * SLACK  # the TLS front shares a processor with the program
+        assert result["worst"] < 0.25 * SLACK  # the TLS proxy competes with the program for a CPU
         assert result["inside"] > 10
     eventually(lambda: raw(valkey, "DBSIZE") == 0)
 
@@ -461,7 +461,7 @@ def test_a_forked_child_leaves_the_streams_of_its_parent_open(
 ) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""
     arguments: dict[str, Any] = {"thread_local": True} if scenario == "while_holding" else {}
-    url = f"{front.url}&client_name=parent"  # or `raw` would mistake session tickets for a reply
+    url = f"{front.url}&client_name=parent"  # forces a handshake, so `raw` skips the session tickets
     with program("forks", scenario, urls=[url], engine_kind=engine_kind, **arguments) as process:
         finish(process)
     eventually(lambda: raw(valkey, "DBSIZE") == 0)

@@ -1,4 +1,4 @@
-"""``redis://`` to a port with TLS, and ``rediss://`` to one without: the message names the other scheme."""
+"""If a URL's scheme (``redis://`` or ``rediss://``) does not fit the port, the error suggests the other."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_first_acquire_already_reports_that_the_port_has_no_tls(engine_kind, val
         )
 
 
-@pytest.mark.optional  # openssl
+@pytest.mark.optional  # needs the openssl command
 def test_redis_url_to_a_tls_port_suggests_the_rediss_scheme(
     engine_kind: str, valkey: LocalNode, tmp_path: Path
 ) -> None:
@@ -51,7 +51,7 @@ def test_redis_url_to_a_tls_port_suggests_the_rediss_scheme(
             Lock(f"redis://{front.host}:{front.port}", "name", engine=engine_kind).acquire(blocking=False)
 
 
-@pytest.mark.optional  # openssl
+@pytest.mark.optional  # needs the openssl command
 def test_a_slow_tls_handshake_is_retried_with_the_full_timeout(
     valkey: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,12 +23,12 @@ from tests.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.tls import Certificate, TlsProxy
 
-pytestmark = pytest.mark.optional  # openssl
+pytestmark = pytest.mark.optional  # needs the openssl command
 
 
 @pytest.fixture(autouse=True)
 def _tickets_come_first(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Make each client wait until the session tickets have arrived, as happens next to a busy thread."""
+    """Delay each client until its session tickets have arrived, as another thread holding the GIL would."""
     wrap = ssl.SSLContext.wrap_socket
     arrivals: list[bool] = []
 

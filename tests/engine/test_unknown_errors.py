@@ -22,7 +22,7 @@ from tests.support.steps import Argv
 
 NAME = "name"
 PROXY_ERRORS = [
-    "unsupported command '{}'",  # Envoy
+    "unsupported command '{}'",  # Envoy's error text
     "ERR unknown command `{}`, with args beginning with: ",
     "ERR Proxy error: command {} is disabled",
     "invalid request",
@@ -180,7 +180,7 @@ def test_transient_error_causes_no_fallback(engine_of: Callable[..., Any], error
 def test_unsupported_variants_are_probed_again_after_five_minutes(
     engine_of: Callable[..., Any], clock: Callable[[float], None]
 ) -> None:
-    """A proxy or server may be replaced while the connection stays open."""
+    """The server behind an open connection may be upgraded, and then support more commands."""
     upgraded: list[str] = []
 
     def delete(argv: Argv) -> bytes:

@@ -119,7 +119,7 @@ def test_an_unresponsive_node_does_not_delay_requests_to_the_others(engine_of) -
 
 @pytest.mark.timing
 def test_a_node_becomes_unresponsive_even_if_no_request_waits_for_its_reply(engine_of) -> None:
-    """The request ends with the quorum. The third node does not reply within the node timeout."""
+    """Two nodes complete the quorum, so the caller has returned by the time the third node times out."""
     with ExitStack() as stack:
         silent = stack.enter_context(
             ScriptedNode([expect("EXISTS"), send(b":1\r\n"), ignore_rest()], answer=by_command())
@@ -177,7 +177,7 @@ def test_any_late_reply_makes_an_unresponsive_node_available_again(engine_of, la
 
 
 def responder_after(late: bytes) -> Answer:
-    """If the undo is still unanswered, its reply comes with the next one."""
+    """Return a handler that first sends the undo's reply, if ``late`` did not include it."""
     outstanding = [b":1\r\n"] if late == OK else []
 
     def answer(argv: Argv) -> bytes:
@@ -212,7 +212,7 @@ def test_push_message_does_not_make_an_unresponsive_node_available(engine_of) ->
 
 @pytest.mark.timing
 def test_an_unresponsive_connection_is_replaced_and_the_node_is_probed_with_ping(engine_of, clock) -> None:
-    """Only PING is sent until the node has replied to it."""
+    """The new connection carries no other command until its PING is answered."""
     proceed = threading.Event()
     second = [expect(["PING"]), wait(proceed), send(PONG), serve(by_command(SET=OK, EVAL=b":0\r\n"))]
     with ScriptedNode([ignore_rest(), hang_up()], second) as node:
@@ -360,7 +360,7 @@ def test_close_lets_the_server_execute_commands_in_flight(engine_of) -> None:
 
 @pytest.mark.timing
 def test_unanswered_bytes_per_connection_are_bounded(engine_of) -> None:
-    """The undos that are stored for later are limited, too."""
+    """Of over 1 MB of undos for a silent node, less than 600 kB are sent."""
     with ScriptedNode([ignore_rest()], answer=lambda argv: None) as node:
         engine = engine_of(node.url)
         make_unresponsive(engine)

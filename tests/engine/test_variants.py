@@ -190,7 +190,7 @@ def test_a_command_with_one_variant_does_not_fall_back(engine_of) -> None:
 
 
 def test_script_is_used_until_a_probe_of_a_plain_command_succeeds(engine_of) -> None:
-    """The node answers a probe only with the next command, so a request that waited for it would fail."""
+    """The node withholds each probe's reply until the next command, so the probe must be pipelined."""
     held_back = []
 
     def answer(argv):

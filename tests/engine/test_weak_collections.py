@@ -31,7 +31,7 @@ def cluster_url(address):
 def grows_during_iteration(collection, add):
     """Call ``add()`` from within each iteration over a weak collection, as another thread might.
 
-    A set is left alone in every second iteration, so that a reader that starts over can finish.
+    A WeakSet grows only during every second iteration, so that a reader that retries can finish.
     """
     is_set = isinstance(collection, weakref.WeakSet)
     added, is_spared, is_adding = [], False, False
@@ -94,7 +94,7 @@ def test_close_works_while_a_new_event_loop_is_registered():
             loop = loops.enter_context(closing(asyncio.new_event_loop()))
             loop.run_until_complete(redbolt.asyncio.close())
 
-        redbolt.close()  # forgets the loops of earlier tests, whose removal would offset an addition
+        redbolt.close()  # prune old loops now, or their removal would cancel out the growth
         with grows_during_iteration(event_loop._loops, use_a_loop):
             redbolt.close()
 

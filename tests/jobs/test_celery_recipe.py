@@ -57,7 +57,7 @@ def worker(valkey, tmp_path):
 
 
 def finish(valkey, *orders, deliveries=1):
-    """Let the runs end, and return how many have begun."""
+    """Tell each run how to end, wait until the deliveries succeed, and return the number of runs."""
     raw(valkey, "RPUSH", "orders", *orders)
     eventually(lambda: raw(valkey, "GET", "succeeded") == b"%d" % deliveries, TIMEOUT)
     assert not raw(valkey, "EXISTS", "export:17")

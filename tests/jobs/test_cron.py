@@ -120,7 +120,8 @@ def test_pytz_fixed_offset_is_not_treated_as_utc():
         ("Thu 2027-01-07 01:59", None),
         ("Thu 2027-01-07 02:09", None),
         ("Thu 2027-01-07 02:15", "Thu 2027-01-07 02:00"),
-        ("Fri 2027-01-08 02:00", "Thu 2027-01-07 02:00"),  # 4 is Friday for APScheduler
+        # Weekday 4 is Thursday in cron, Friday in APScheduler.
+        ("Fri 2027-01-08 02:00", "Thu 2027-01-07 02:00"),
     ],
 )
 def test_a_call_far_from_each_scheduled_time_is_logged(caplog, called, latest):
@@ -188,8 +189,8 @@ def test_job_does_not_run_again_if_the_clock_is_set_back(valkey, set_time):
 
 
 def test_job_is_skipped_if_it_becomes_due_between_clock_read_and_acquire(valkey, monkeypatch):
-    """The call belongs to the finished period. It would not count for the next, so the job would
-    run twice.
+    """The call belongs to the period that has just ended. Its run would not count for the new period, so the
+    job would run twice.
     """
     real = Cron.period_at
 

@@ -1,4 +1,4 @@
-"""What docs/jobs.md says about a leader whose work hangs."""
+"""A leader whose work hangs behaves as docs/jobs.md describes."""
 
 import subprocess
 import sys

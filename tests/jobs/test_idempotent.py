@@ -25,7 +25,8 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run
 
 RECORD_KEY = "redbolt_result:{pay:17}"
-SECRET = create_model("Secret", pin=(int, Field(1, exclude=True)))()  # its fingerprint has two digests
+# A model with an excluded field has the longest fingerprint: two digests.
+SECRET = create_model("Secret", pin=(int, Field(1, exclude=True)))()
 
 
 @pytest.fixture
@@ -173,7 +174,7 @@ def test_waiter_runs_the_function_if_the_first_call_is_cancelled(decorator, valk
         first = asyncio.create_task(pay(17, 0))
         await began.wait()
         others = asyncio.gather(*(pay(17, caller) for caller in range(1, 20)))
-        await pay(18, 1)  # meanwhile, the other callers find no result
+        await pay(18, 1)  # gives the other callers time to find no result and start waiting
         first.cancel()
         assert len(set(await others)) == 1
         assert await redbolt.asyncio.forget_result(valkey.url, "pay:17")
@@ -290,7 +291,7 @@ def test_concurrent_processes_threads_and_tasks_share_one_run(engine_kind, valke
 def test_after_a_killed_process_the_next_caller_runs(make_idempotent, valkey):
     code = f"import os, redbolt; redbolt.idempotent({valkey.url!r}, 'pay:17')(os.kill)(os.getpid(), 9)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == -9
-    assert raw(valkey, "PEXPIRE", "pay:17", 100)  # instead of waiting for the whole lease
+    assert raw(valkey, "PEXPIRE", "pay:17", 100)  # expire the killed process's lock early
     assert make_idempotent()() == 1
 
 

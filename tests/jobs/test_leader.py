@@ -19,7 +19,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import eventually_async, run
 from tests.support.leases import LEASE, RENEWAL_DUE
 
-# The node timeout is longer than DUE, so that moving the clock does not fail a request in flight.
+# The node timeout exceeds RENEWAL_DUE, so that a clock jump does not time out a request in flight.
 OPTIONS: dict[str, Any] = {"timeout": LEASE, "node_timeout": RENEWAL_DUE + 5, "renew": True}
 
 
@@ -134,7 +134,7 @@ def test_election_continues_if_the_callback_calls_sys_exit(
 def test_election_continues_if_the_callback_awaits_a_cancelled_task(
     engine_kind: str, valkey: LocalNode, clock
 ) -> None:
-    """A callback does this when it stops the work that it started."""
+    """A callback typically cancels and awaits its worker task when leadership is lost."""
 
     async def main() -> None:
         changes: list[bool] = []

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.usefixtures("manual_gc")
 @pytest.fixture(params=["asyncio", "uvloop"])
 def loop(request):
     loop = pytest.importorskip(request.param).new_event_loop()
-    loop.set_exception_handler(lambda loop, context: None)  # "Task was destroyed but it is pending"
+    loop.set_exception_handler(lambda loop, context: None)  # silence "Task was destroyed but it is pending"
     yield loop
     loop.close()
 

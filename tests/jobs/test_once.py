@@ -336,7 +336,9 @@ def test_job_waits_for_stalled_servers_and_runs_once(
 
 @pytest.mark.slow
 def test_job_runs_despite_a_stale_token_from_an_outage(decorate_job, valkey, monkeypatch) -> None:
-    """The attempt of another host arrives when the server answers again, and its undo a little later."""
+    """When the server recovers, another host's timed-out attempt sets the key, and its undo deletes it a
+    little later.
+    """
     real = redbolt._operations.once._random_backoff
     commands = iter([("SET", "report", "unanswered"), ("DEL", "report")])
 

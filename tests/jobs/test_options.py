@@ -51,7 +51,8 @@ def _reset_warnings():
     ],
 )
 def test_an_option_without_effect_gets_one_warning(valkey, caplog, use, options, warning):
-    # An elected leader would create a coroutine that nobody awaits. A key without expiry has its own warning.
+    # Hold the lock so that no leader is elected, since its async callback would never be awaited. The TTL
+    # avoids the separate warning about keys that never expire.
     raw(valkey, "SET", "job", "other", "EX", "60")
     use(valkey.url, **options)
     use(valkey.url, **options)

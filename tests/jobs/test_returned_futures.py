@@ -62,7 +62,7 @@ def test_once_runs_started_coroutine_exactly_once(valkey, engine_kind):
 def test_pending_deferred_logs_warning_and_is_not_cancelled(decorator, caplog):
     warn_once.cache_clear()
     deferred = Deferred()
-    with suppress(redbolt.ResultUnavailable):  # `idempotent` cannot store it
+    with suppress(redbolt.ResultUnavailable):  # `idempotent` cannot serialize a Deferred
         assert decorator(function_returning(deferred))() is deferred
     assert not deferred.is_cancelled
     assert "lock ends before the job does" in caplog.text

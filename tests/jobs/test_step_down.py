@@ -64,7 +64,7 @@ class TestOnEachBackend:
             first = await add_candidate()
             assert await call(first.wait, TIMEOUT)
             second = await add_candidate()
-            await call(second.step_down, "1h")  # a standby has nothing to give up
+            await call(second.step_down, "1h")  # no effect, because this candidate is not the leader
             with pytest.raises(ValueError, match="pause"):
                 first.step_down(-1)
             assert first.leads

@@ -1,4 +1,4 @@
-"""Metrics count what rate limiters do, and do not grow with the number of their names."""
+"""Metrics count rate limiter calls, and their cardinality does not grow with the number of limiter names."""
 
 import pickle
 from collections import Counter
@@ -75,7 +75,7 @@ def test_grants_waits_refusals_and_faults_are_counted(valkey, exporters):
         RateLimiter(valkey.url, "taken", "1/h", node_timeout=5).acquire()
     assert exporters.outcomes() == [{"done": 1, "rate_limited": 1, "failed": 1}] * 3
 
-    # On a slow machine, the period may pass between two calls.
+    # Make several calls so that at least one waits: on a slow machine, the period may pass between two.
     quick = RateLimiter(valkey.url, "mail", "1/50ms", node_timeout=5)
     for _ in range(5):
         assert quick.acquire()
@@ -99,7 +99,7 @@ def test_peek_and_reset_are_counted_separately_from_acquire(valkey, exporters):
 def test_ten_thousand_names_add_no_series_and_no_warnings(valkey, exporters, caplog):
     def serve(numbers):
         for number in numbers:
-            name = f"api:{number}".translate(LETTERS)  # names with digits would be grouped anyway
+            name = f"api:{number}".translate(LETTERS)  # no digits: metrics already group numbered names
             limiter = RateLimiter(valkey.url, name, "1/h", blocking=False, node_timeout=5)
             assert limiter.acquire()
             if number % 10 == 0:

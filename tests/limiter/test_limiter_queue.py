@@ -23,7 +23,7 @@ def new_limiter(valkey):
 
 
 class UnlimitedBookingProxy(ServerClock):
-    """Lets the script book any time ahead, so that a booking lasts for as long as a test needs."""
+    """Removes the script's 1.5 s limit on booking ahead, so that a booking stays pending during a test."""
 
     def _with_clock(self, arguments):
         if arguments[0].upper() == b"EVALSHA":
@@ -136,9 +136,8 @@ def test_new_caller_cannot_overtake_and_its_retry_after_includes_the_queue(new_l
         async with asyncio.timeout(20):
             refusals = [await other.acquire(blocking=False), await other.acquire(blocking_timeout="3.5h")]
         for refusal in *refusals, await other.peek():
-            assert (
-                2.9 * 3600 < refusal.retry_after <= 4 * 3600
-            )  # a lower bound, since the first waiter has no booking yet
+            # `retry_after` may be an underestimate, since the first waiter has no booking yet.
+            assert 2.9 * 3600 < refusal.retry_after <= 4 * 3600
         await cancel(tasks)
 
     asyncio.run(main())

@@ -23,7 +23,7 @@ NODE_TIMEOUT = 500 * HOUR  # advancing the clock must not time out a request
 
 
 class Model:
-    """The grants so far. `limits` has pairs of a count and hours, for the calls and for each quota."""
+    """Records all grants. `limits` maps "calls" and each quota name to a list of (count, hours) limits."""
 
     def __init__(self, limits):
         self.limits = [(unit, count, hours) for unit, pairs in limits.items() for count, hours in pairs]
@@ -170,7 +170,7 @@ class ModelChecker:
         assert self.dump_keys() == before
 
     async def wait_in_queue(self):
-        """Queue some tasks and cancel a few. The rest must be admitted as if only they had queued."""
+        """Queue some tasks and cancel a few. The cancelled tasks must not delay the others."""
         queue = []
         for _ in range(self.rng.randint(1, 5)):
             amounts = self.random_amounts()

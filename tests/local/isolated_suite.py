@@ -25,7 +25,7 @@ SERVERS = redbolt.connect(URL)
 
 
 class PrefixingRedis(redis.Redis):
-    """A redis-py-compatible lock sends its commands through such a client, as through a cluster client."""
+    """A key-prefixing client. As with a cluster client, a compatible lock sends its commands through it."""
 
     def set(self, name, *args, **options):
         return super().set(f"shop:{name}", *args, **options)
@@ -154,7 +154,7 @@ def test_each_test_starts_with_an_empty_server(client, attempt):
     with LOCKS[0].transaction("stock") as tx:
         tx["stock"] = 1
     assert client.exists("a", "b", "stock") == 3
-    assert LOCKS[0].acquire(blocking=False)  # never released, on purpose
+    assert LOCKS[0].acquire(blocking=False)  # left held, to show that the next test starts clean
 
 
 @pytest.mark.parametrize(

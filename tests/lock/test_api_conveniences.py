@@ -1,4 +1,4 @@
-"""What a new user expects to work: the result of `connect` as a server, and durations as text."""
+"""API conveniences, such as passing the result of `connect` as the server, and durations as strings."""
 
 import asyncio
 import subprocess

@@ -237,7 +237,7 @@ def test_redlock_rejects_an_empty_node_list(engine_kind: str) -> None:
         ("redis://LocalHost:7001", "redis://localhost:7001"),
         ("redis://[::1]:7001", "redis://localhost:7001"),
         ("redis://127.0.0.1", "redis://127.0.0.1:6379"),
-        ("redis://127.0.0.1:7001/0", "redis://127.0.0.1:7001/1"),  # one server, so one vote
+        ("redis://127.0.0.1:7001/0", "redis://127.0.0.1:7001/1"),  # two databases on one server
         ("redis://:one@127.0.0.1:7001", "redis://ann:two@127.0.0.1:7001"),
         ("redis://EXAMPLE.org:7001", "redis://example.org:7001"),
         ("unix:///run/valkey.sock", "unix:///run/valkey.sock?db=1"),
@@ -373,7 +373,7 @@ NAMES: list[str | bytes] = [
     "🔒🗝️",
     "日本語",
     "é",
-    "e\u0301",  # looks the same, but is a different name
+    "e\u0301",  # renders like "é", but has different bytes
     "{tag}rest",
     b"\xff\xfe\x00",
     b"\x80",

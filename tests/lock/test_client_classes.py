@@ -1,4 +1,4 @@
-"""What a lock derives from the class of its client: the types of its errors, and a check of the key names."""
+"""The client's class determines a lock's exception types, and whether the lock needs a key prefix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Both engines and all locks use one clock. Tests can move it, which wakes threads that wait for a time."""
+"""Both engines and all locks share one clock. Tests can advance it, which wakes sleeping threads."""
 
 from __future__ import annotations
 

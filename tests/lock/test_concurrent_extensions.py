@@ -1,4 +1,4 @@
-"""Concurrent extensions and releases of one lease behave as if they ran in some order."""
+"""Concurrent extensions and releases of one lease behave as if they ran sequentially."""
 
 import asyncio
 import gc
@@ -62,7 +62,7 @@ def wait_for_ttl_above(server, seconds):
 
 
 def call_with_signal(handler, call, when):
-    """Make a call, during which ``handler`` runs as soon as ``when()`` has returned."""
+    """Run ``call``, and interrupt it with the signal handler ``handler`` as soon as ``when()`` returns."""
 
     def send():
         when()
@@ -178,7 +178,7 @@ def test_extension_does_not_delete_the_token_once_a_release_has_begun(valkey, pr
     proxy.hold("down")
     extension = background.submit(lock.extend, 100)
     wait_for_ttl_above(valkey, 100)
-    assert lease.begin_release()  # a releasing thread is paused before it sends its delete
+    assert lease.begin_release()  # simulate a thread that is paused just before it sends its delete
     proxy.clear_faults()
     assert type(extension.exception(TIMEOUT)) is LockNotOwned
     eventually(lambda: not lease._engine.pending(lease.value))
@@ -290,7 +290,7 @@ def test_extend_in_a_signal_handler_does_not_wait_for_the_interrupted_extension(
         lock.reacquire()
         proxy.hold("down")
         assert call_with_signal(handler, lambda: lock.extend(100), lambda: wait_for_ttl_above(valkey, 100))
-        assert lock.lease.left() <= 20  # either write may be the last
+        assert lock.lease.left() <= 20  # either extension may have run last, so the shorter counts
 
 
 def test_outer_extension_keeps_the_shorter_validity_of_a_nested_extension(valkey, engine_kind, monkeypatch):

@@ -1,4 +1,4 @@
-"""The fields of the errors: their defaults, and their values in another process."""
+"""Exception attributes have defaults, and keep their values when the exception is pickled or proxied."""
 
 import pickle
 
@@ -37,7 +37,7 @@ def test_error_field_survives_proxying_and_pickling(kind, name, default, value):
 @each_field
 def test_error_field_has_its_default_on_the_class_and_in_old_pickles(kind, name, default, value):
     error = kind("message")
-    delattr(error, name)  # as in the pickles of earlier releases
+    delattr(error, name)  # pickles from earlier releases lack this attribute
     assert vars(pickle.loads(pickle.dumps(error)))[name] == getattr(kind, name) == default
 
 

@@ -139,7 +139,7 @@ def test_the_error_without_a_quorum_reports_the_replies_and_the_causes(
     for node in list(valkeys)[2:]:
         node.pause()
     with pytest.raises(NodesUnavailable) as caught:
-        lock.acquire(blocking=False)  # not False: the three nodes that do not reply may grant it
+        lock.acquire(blocking=False)  # the three silent nodes might grant it, so the result is unknown
     for node in list(valkeys)[2:]:
         node.resume()
     text = str(caught.value)

@@ -110,7 +110,9 @@ def test_missing_fence_counter_restarts_from_the_current_time(
 def test_fence_increases_if_the_counter_is_lost_after_rapid_acquisitions(
     make: Callable[..., Any], valkeys: LocalNodes
 ) -> None:
-    """The counter never runs ahead of the clock, from which a new counter starts."""
+    """A new counter starts from the clock, so rapid acquisitions must not push the old counter
+    ahead of it.
+    """
     lock = make()
     for _ in range(50):
         with lock:
@@ -142,7 +144,7 @@ def test_highest_fence_is_stored_on_a_quorum_and_survives_a_node_failure(
 
 
 def test_acquire_fails_if_no_quorum_can_increment_the_fence(engine_kind: str, valkeys: LocalNodes) -> None:
-    """Three of five servers have a counter that cannot be raised."""
+    """On three of five servers, the counter key has the wrong type."""
     lock = redbolt.RedLock(
         urls_of(valkeys), "lock", timeout=10, engine=engine_kind, fence=True, node_timeout=1, blocking=False
     )

@@ -47,7 +47,8 @@ def safety_violations(result: dict[str, Any]) -> list[str]:
 
 
 SCENARIOS = {
-    # nodes, runs, interrupt within (s), whether another client holds the lock, delay of three nodes (s)
+    # Columns: node count, runs, latest interrupt (s), whether another client holds the lock, added RTT of
+    # three nodes (s).
     "one node": (1, 200, 0.0004, False, 0.0),
     "five nodes": (5, 150, 0.001, False, 0.0),
     "one node, taken": (1, 70, 0.015, True, 0.0),
@@ -175,14 +176,14 @@ def signal_check_offsets(code: CodeType) -> frozenset[int]:
     """Where the interpreter handles signals: after a call, at the start of a function, at a loop's end."""
     found, handled = set(), False
     for instruction in dis.get_instructions(code):
-        # Signals are handled before a call instruction ends. To raise at the next instruction has the same
-        # effect if it is in the same `try`, but not if it is a return.
+        # Python handles signals before a call instruction ends. Raising at the next instruction is equivalent
+        # if both are in the same `try`, which excludes a return.
         name, argument = instruction.opname, instruction.arg or 0
         if handled and "RETURN" not in name:
             found.add(instruction.offset)
-        if name == "JUMP_BACKWARD":  # the next instruction is the loop's first, not the one that follows it
+        if name == "JUMP_BACKWARD":  # execution continues at the jump's target
             found.add(instruction.argval)
-        # Skip a generator that delegates to another one: the exception would not reach the inner one.
+        # Skip a RESUME after `yield from` or `await`: the exception would not reach the inner generator.
         handled = name.startswith("CALL") or (name == "RESUME" and argument & 3 < 2)
     return frozenset(found)
 
@@ -256,7 +257,7 @@ def interrupt_points(
             lock.release()
     inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
     outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
-    assert len(outside) > 1  # the native steps have no interrupt points
+    assert len(outside) > 1  # the native engine runs few Python instructions
     return outside + random.sample(inside, min(max_engine_points, len(inside)))
 
 
@@ -333,7 +334,7 @@ def test_waiting_acquire_interrupted_at_any_instruction_leaves_no_token(
         else:
             lock.release()
     expect_no_tokens(urls)
-    # Other threads can acquire it.
+    # Another thread can still acquire a contended lock after these interrupts.
     assert InBackground(lambda: contended_lock("another thread").acquire()).result()
 
 
@@ -373,7 +374,7 @@ def test_extend_interrupted_at_any_instruction_never_overstates_validity(
 
     lock = held_lock("name")  # its lease must outlast all the interrupts that come before an extend is sent
     for at in interrupt_points(lambda: held_lock("first"), lambda lock: lock.extend(300, replace_ttl=True)):
-        wait_for_replies(lock._lock_engine, lock.lease.value)  # an extend fails behind an unanswered write
+        wait_for_replies(lock._lock_engine, lock.lease.value)  # a pending write would fail the extend
         run_with_interrupt(at, lambda: lock.extend(random.choice((300, 600)), replace_ttl=True))
         assert lock.held
         assert lock.owned()

@@ -122,7 +122,7 @@ def test_lease_is_renewed_only_without_timeout_unless_renew_is_set(
 
 
 def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deployment, clock) -> None:
-    """A lease that adds up its extensions drifts after one delay (rueidis 923)."""
+    """Adding each extension to the previous expiry would drift after a late renewal (rueidis issue 923)."""
     with make_renewed_lock(deployment, 15) as lock:
         for number, delay in enumerate([5.1, 9, 5.1, 5.1, 7, 5.1], 1):
             shorten_ttl(deployment, ttl_ms=5000)
@@ -136,7 +136,7 @@ def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deploym
 
 
 def test_renewal_sends_only_the_extend_command(deployment: Deployment, clock) -> None:
-    """A renewal must not run the release script (sherlock 66)."""
+    """A renewal must not run the release script (a bug in sherlock, issue 66)."""
     with make_renewed_lock(deployment) as lock:
         token = lease_of(lock).token
         wait_for_all_nodes(lock)
@@ -327,7 +327,9 @@ def test_max_hold_restarts_for_the_next_holder(deployment: Deployment, clock) ->
 
 @each_api
 def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment: Deployment, clock) -> None:
-    """A handoff ends the old lease. The new one is renewed; its lock reports a loss."""
+    """A hand-off ends the old lease. The new lease is renewed, and only the new holder is notified of its
+    loss.
+    """
     losses: list[str] = []
     waiters, section = (
         Waiters(lambda: make_renewed_lock(deployment, on_lost=lambda *_: losses.append("heir"))),
@@ -416,7 +418,9 @@ def test_lease_uses_the_new_holders_renewal_options_after_a_hand_off(
 
 
 def test_hand_off_resets_an_extended_lease_to_the_normal_length(deployment: Deployment) -> None:
-    """Otherwise a dead next holder would block others for the extended time, despite its ``max_hold``."""
+    """If the extended TTL carried over, a next holder that crashed would block others beyond its
+    ``max_hold``.
+    """
     waiters, section = Waiters(lambda: make_renewed_lock(deployment, max_hold=30)), HeldSection()
     lock = make_renewed_lock(deployment)
     lock.acquire()
@@ -431,8 +435,8 @@ def test_hand_off_resets_an_extended_lease_to_the_normal_length(deployment: Depl
 
 
 def test_stale_lease_is_not_handed_off_while_another_thread_holds_the_lock(deployment: Deployment) -> None:
-    """Somebody frees the lock, and another thread acquires it. The first holder does not know that yet when
-    it releases the lock: the next waiter must not hold it beside the second holder.
+    """The key is deleted externally, and a second thread acquires the lock. The first holder then releases
+    without knowing of its loss, so a hand-off would create two holders.
     """
     first = Holder(make_renewed_lock(deployment))
     for server in deployment.servers:
@@ -532,7 +536,7 @@ def keep_deleting(deployment: Deployment, stop: threading.Event) -> None:
 @pytest.mark.timing
 @pytest.mark.slow
 def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> None:
-    """Renewals run meanwhile, and on five servers also writes that restore deleted tokens."""
+    """The releases race with renewals and, on five servers, with writes that restore deleted tokens."""
     threads, rounds = 9, 38
     stop = threading.Event()
     errors: list[BaseException] = []
@@ -577,7 +581,7 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
         stop.set()
         workers[-1].join()
         assert_no_keys_left(deployment.servers)
-        time.sleep(0.25)  # longer than a lease, so that a wrong renewal is seen
+        time.sleep(0.25)  # wait longer than a lease, so that any stray renewal is logged
         logs = [monitor.log() for monitor in monitors]
 
     for log in logs:
@@ -604,7 +608,7 @@ def test_nothing_writes_a_token_after_its_release(deployment: Deployment) -> Non
 
 @pytest.mark.slow
 def test_interrupted_acquire_is_never_renewed(deployment: Deployment, clock) -> None:
-    """This holds even if the exception, and so every object in its frames, is still referenced."""
+    """No renewal starts even while the exception keeps every object in its frames alive."""
     if deployment.lock_type == "ReentrantLock":
         pytest.skip("ReentrantLock starts renewals with the same code as Lock, which is tested")
     errors: list[KeyboardInterrupt] = []
@@ -646,7 +650,7 @@ def assert_only_control_lock_is_renewed(deployment: Deployment, clock: Callable[
 def test_garbage_collected_lock_is_not_renewed(
     deployment: Deployment, control_lock: Callable[[], ControlLock], clock, how: str, thread_local: bool
 ) -> None:
-    """No thread may renew an unreferenced lock forever (python-redis-lock 33)."""
+    """No thread may renew an unreferenced lock forever (a bug in python-redis-lock, issue 33)."""
     if deployment.lock_type == "ReentrantLock":
         pytest.skip("a ReentrantLock's lease belongs to the thread, so it outlives the lock object")
     lock: Any = make_renewed_lock(deployment, thread_local=thread_local)
@@ -729,7 +733,7 @@ def test_thread_exit_stops_renewal_only_for_a_thread_local_lock(
 @pytest.mark.timing
 @pytest.mark.slow
 def test_lease_of_a_cpu_bound_holder_is_renewed(deployment: Deployment) -> None:
-    """A separate thread renews the lease, not the loop that does the work (rq 1354)."""
+    """Renewal runs in a separate thread, so a busy holder cannot starve it (a bug in rq, issue 1354)."""
     with timing_check(LockLost), make_renewed_lock(deployment, 0.4 * SLACK) as lock:
         lease = lease_of(lock)
         deadline = time.monotonic() + 1.2 * SLACK

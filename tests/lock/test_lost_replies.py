@@ -67,7 +67,7 @@ def servers(
 
 
 def reply_losses(servers: ProxiedServers, operation: Callable[[], object]) -> Iterator[tuple[int, LossMode]]:
-    """The index of each reply that the call normally waits for, and how that reply is lost."""
+    """Run the operation once to count its replies, then yield each (reply index, loss mode) to test."""
     before = servers.replies()
     operation()
     eventually(lambda: servers.replies() > before)
@@ -135,7 +135,7 @@ def test_release_retried_after_a_lost_reply_keeps_the_next_holders_lock(servers:
         except LockError:
             first = False
         servers.restore_network()
-        eventually(lambda: servers.tokens() == set())  # the release was executed in any case
+        eventually(lambda: servers.tokens() == set())  # the release ran even if its reply was lost
         assert retry_on_error(lambda: other.acquire(blocking_timeout=1))
         if not first:
             retry_on_error(lock.release)

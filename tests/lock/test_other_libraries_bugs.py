@@ -77,7 +77,7 @@ def background() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-# redis/redis-py PR 1031
+# Guards against the bug in redis/redis-py PR 1031.
 def test_delayed_release_does_not_free_the_next_holders_lock(
     engine_kind: str,
     node: LocalNode,
@@ -103,7 +103,7 @@ def test_delayed_release_does_not_free_the_next_holders_lock(
     assert client_c().acquire(blocking=False) is False
 
 
-# redis/redis-py 416
+# Guards against the bug in redis/redis-py issue 416.
 def test_expired_thread_cannot_release_another_threads_hold_on_a_shared_lock(
     node: LocalNode, client_a: LockFactory, client_c: LockFactory
 ) -> None:
@@ -120,7 +120,7 @@ def test_expired_thread_cannot_release_another_threads_hold_on_a_shared_lock(
     assert raw(node, "EXISTS", "name") == 0
 
 
-# sibson/redbeat 127, CERT-Polska/Artemis PR 2670
+# Guards against the bug in sibson/redbeat issue 127 and CERT-Polska/Artemis PR 2670.
 @pytest.mark.parametrize("late", [False, True])
 def test_extend_does_not_lengthen_another_clients_lease(
     engine_kind: str,
@@ -144,7 +144,7 @@ def test_extend_does_not_lengthen_another_clients_lease(
     assert 4000 < raw(node, "PTTL", "name") <= 5000
 
 
-# redis/redis-py 694, 1091
+# Guards against the bug in redis/redis-py issues 694 and 1091.
 @pytest.mark.parametrize(
     "settings", [{"decode_responses": True}, {}, {"decode_responses": True, "encoding": "latin-1"}]
 )
@@ -162,7 +162,7 @@ def test_token_comparison_works_with_decode_responses(
             assert raw(node, "EXISTS", "name") == 0
 
 
-# redis/redis-py 818, 554
+# Guards against the bug in redis/redis-py issues 818 and 554.
 @pytest.mark.timing
 @pytest.mark.slow
 def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, client_b: LockFactory) -> None:
@@ -188,7 +188,7 @@ def test_the_key_never_exists_without_a_ttl(engine_kind: str, node: LocalNode, c
         assert client_b().acquire(sleep=0.01, blocking_timeout=0.3 + SCHEDULING_DELAY) is True
 
 
-# redis/redis-py 370
+# Guards against the bug in redis/redis-py issue 370.
 @pytest.mark.timing
 def test_subsecond_lease_is_not_rounded_to_whole_seconds(node: LocalNode, client_a: LockFactory) -> None:
     with timing_check(LockLost), client_a(0.7) as lock:
@@ -204,7 +204,7 @@ def test_subsecond_lease_is_not_rounded_to_whole_seconds(node: LocalNode, client
         assert left > 0.6
 
 
-# ionelmc/python-redis-lock 73
+# Guards against the bug in ionelmc/python-redis-lock issue 73.
 def test_invalid_timeout_never_creates_a_lock_without_expiry(node: LocalNode, client_a: LockFactory) -> None:
     commands = raw(node, "INFO", "commandstats")
     for invalid in (0, -1, False, True, 0.0, math.nan, math.inf, -math.inf, "0", b"10"):
@@ -216,7 +216,7 @@ def test_invalid_timeout_never_creates_a_lock_without_expiry(node: LocalNode, cl
     assert raw(node, "DBSIZE") == 0
 
 
-# SPSCommerce/redlock-py PR 3
+# Guards against the bug in SPSCommerce/redlock-py PR 3.
 @pytest.mark.timing
 def test_drift_allowance_is_subtracted_from_the_validity(engine_kind: str, nodes: LocalNodes) -> None:
     proxies = [FaultProxy(node) for node in nodes]
@@ -244,7 +244,7 @@ def test_drift_allowance_is_subtracted_from_the_validity(engine_kind: str, nodes
             node_proxy.close()
 
 
-# redisson/redisson 1606, joanvila/aioredlock 59
+# Guards against the bug in redisson/redisson issue 1606 and joanvila/aioredlock issue 59.
 def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
     engine_kind: str, nodes: LocalNodes, node_proxy: FaultProxy
 ) -> None:
@@ -267,7 +267,7 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
     eventually(lambda: raw(nodes[2], "GET", "name") is None, 1, "the node that said yes is free")
 
 
-# leandromoreira/redlock-rb 129
+# Guards against the bug in leandromoreira/redlock-rb issue 129.
 def test_acquire_succeeds_with_one_of_three_nodes_unreachable(engine_kind: str, nodes: LocalNodes) -> None:
     three = list(nodes)[:3]
     three[0].kill()
@@ -284,7 +284,7 @@ def test_acquire_succeeds_with_one_of_three_nodes_unreachable(engine_kind: str, 
     assert set(caught.value.causes) == {f"127.0.0.1:{node.port}" for node in three[:2]}
 
 
-# redisson/redisson 1636
+# Guards against the bug in redisson/redisson issue 1636.
 @pytest.mark.timing
 @pytest.mark.parametrize("how", ["swallow", "pause", "kill"])
 def test_acquire_does_not_wait_for_the_timeout_of_one_failed_node(
@@ -311,7 +311,7 @@ def test_acquire_does_not_wait_for_the_timeout_of_one_failed_node(
         assert sum(took) < 0.5 + 100 * 0.01 * SLACK
 
 
-# leandromoreira/redlock-rb 27, 148
+# Guards against the bug in leandromoreira/redlock-rb issues 27 and 148.
 def test_scripts_are_reloaded_after_a_script_flush(
     engine_kind: str, node: LocalNode, client_a: LockFactory
 ) -> None:
@@ -327,7 +327,7 @@ def test_scripts_are_reloaded_after_a_script_flush(
     assert raw(node, "EXISTS", "name") == 0
 
 
-# leandromoreira/redlock-rb 27, 148
+# Guards against the bug in leandromoreira/redlock-rb issues 27 and 148.
 def test_scripts_are_reloaded_after_a_server_restart(engine_kind: str, server: str | None) -> None:
     with LocalNodes(aof=True, server=server) as nodes:
         lock = Lock(nodes[0].url, "name", 10, engine=engine_kind)
@@ -349,7 +349,7 @@ def _false_if_unavailable(operation: Callable[[], bool]) -> bool:
         return False
 
 
-# leandromoreira/redlock-rb 27, 148
+# Guards against the bug in leandromoreira/redlock-rb issues 27 and 148.
 @pytest.mark.parametrize(
     "text", ["NOSCRIPT No matching script. Please use EVAL.", "NOSCRIPT whatever", "NOSCRIPT"]
 )
@@ -374,7 +374,7 @@ def test_noscript_is_recognized_by_its_error_code_alone(engine_kind: str, text: 
         assert len(node.received("EVAL")) == 2
 
 
-# redis/redis 4850
+# Guards against the bug in redis/redis issue 4850.
 @pytest.mark.slow
 def test_connection_reset_during_acquire_leaves_no_key(
     engine_kind: str, node: LocalNode, node_proxy: FaultProxy, client_b: LockFactory
@@ -393,7 +393,7 @@ def test_connection_reset_during_acquire_leaves_no_key(
             pass
 
 
-# redis/redis-py 621
+# Guards against the bug in redis/redis-py issue 621.
 @pytest.mark.parametrize(
     "options",
     [
@@ -412,7 +412,7 @@ def test_with_block_does_not_run_if_the_lock_is_not_acquired(
             pytest.fail("this block must not run")
 
 
-# sibson/redbeat 208, 238
+# Guards against the bug in sibson/redbeat issues 208 and 238.
 @pytest.mark.parametrize("blocking", [False, True])
 def test_connection_error_in_acquire_is_not_swallowed(engine_kind: str, blocking: bool) -> None:
     with ScriptedNode(answer=lambda argv: reset()) as node:
@@ -429,7 +429,7 @@ def test_connection_error_in_acquire_is_not_swallowed(engine_kind: str, blocking
                 pytest.fail("this block must not run")
 
 
-# brainix/pottery PR 272
+# Guards against the bug in brainix/pottery PR 272.
 @pytest.mark.timing
 @pytest.mark.parametrize(
     ("end", "code"),
@@ -469,7 +469,7 @@ def test_a_lock_held_at_program_exit_causes_no_error_output(
     assert 0 < raw(valkey, "PTTL", "name") <= 5000  # the key expires with its lease
 
 
-# redis/redis-py 415
+# Guards against the bug in redis/redis-py issue 415.
 def test_expired_holders_token_cannot_release_the_next_holders_lock(
     node: LocalNode,
     client_a: LockFactory,
@@ -489,7 +489,7 @@ def test_expired_holders_token_cannot_release_the_next_holders_lock(
     assert client_c().acquire(blocking=False) is False
 
 
-# py-sherlock/sherlock 66
+# Guards against the bug in py-sherlock/sherlock issue 66.
 def test_reacquire_and_extend_do_not_release_the_lock(
     node: LocalNode, client_a: LockFactory, clock: Callable[[float], None]
 ) -> None:
@@ -506,14 +506,14 @@ def test_reacquire_and_extend_do_not_release_the_lock(
     assert raw(node, "GET", "name") is None
 
 
-# redisson/redisson 624
+# Guards against the bug in redisson/redisson issue 624.
 @pytest.mark.slow
 def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
     spans: list[tuple[int, int]] = []
     end = time.monotonic() + 1.2
-    latest_end = end + 5 * SLACK  # for a machine that has stalled
+    latest_end = end + 5 * SLACK  # extra time in case the machine stalls
     url_lists = [[node.url for node in valkeys], [node.unix_url for node in valkeys]]
 
     def loop(urls: list[str]) -> None:
@@ -528,7 +528,7 @@ def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
             until = lease.valid_until_ns
             assert requested_ns < until < started + 200_000_000
             if random.random() < 0.3:
-                while lease.held:  # like a slow holder whose lease expires first
+                while lease.held:  # simulate a slow holder that outlives its lease
                     time.sleep(0.01)
             if started < until:  # false if the thread has stalled for the whole lease
                 spans.append((started, min(now_ns(), until)))
@@ -545,7 +545,7 @@ def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
         assert earlier_end <= later_start
 
 
-# go-redsync/redsync PR 71
+# Guards against the bug in go-redsync/redsync PR 71.
 @pytest.mark.timing
 def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     engine_kind: str,
@@ -575,7 +575,7 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
     eventually(lambda: raw(node, "GET", "name") is None, 1, "what it had done is taken back")
 
 
-# glasslion/redlock 38
+# Guards against the bug in glasslion/redlock issue 38.
 @pytest.mark.parametrize("options", [{}, {"blocking_timeout": 0.1}, {"token": "mine"}])
 def test_second_acquire_does_not_overwrite_the_first_token(
     node: LocalNode, client_a: LockFactory, options: dict[str, Any]
@@ -591,7 +591,7 @@ def test_second_acquire_does_not_overwrite_the_first_token(
     assert raw(node, "GET", "name") is None
 
 
-# mike-marcacci/node-redlock 313, 65, 168
+# Guards against the bug in mike-marcacci/node-redlock issues 313, 65 and 168.
 @pytest.mark.timing
 @pytest.mark.parametrize("count", [1, 5])
 def test_release_of_an_expired_lock_is_not_retried(
@@ -620,13 +620,13 @@ def test_release_of_an_expired_lock_is_not_retried(
     with timing_check():
         assert (
             len([name for name in seen if name in ("DELIFEQ", "EVAL", "EVALSHA")]) <= 2
-        )  # EVALSHA, then EVAL
+        )  # one release may send EVALSHA and then fall back to EVAL
 
 
 # ---- dead holders, child processes, and servers that refuse commands ----
 
 
-# rq/rq 1914
+# Guards against the bug in rq/rq issue 1914.
 def test_close_does_not_release_a_lock_that_the_client_failed_to_acquire(
     node: LocalNode, client_a: LockFactory, client_b: LockFactory
 ) -> None:
@@ -641,9 +641,9 @@ def test_close_does_not_release_a_lock_that_the_client_failed_to_acquire(
     mine.release()
 
 
-# mike-marcacci/node-redlock 296
+# Guards against the bug in mike-marcacci/node-redlock issue 296.
 def test_the_lease_is_measured_from_the_successful_attempt(node, client_a, background, clock) -> None:
-    """The other library measured the lease from the first attempt."""
+    """node-redlock wrongly measured the lease from the first attempt."""
     raw(node, "SET", "name", "somebody else's")
     lock = client_a(timeout=100, node_timeout=90, thread_local=False)
     acquired = background.submit(lock.acquire, blocking_timeout=80)
@@ -655,7 +655,7 @@ def test_the_lease_is_measured_from_the_successful_attempt(node, client_a, backg
     lock.release()
 
 
-# leandromoreira/redlock-rb 44
+# Guards against the bug in leandromoreira/redlock-rb issue 44.
 def test_extend_and_renewal_do_not_confuse_seconds_with_milliseconds(
     node: LocalNode, client_a: LockFactory
 ) -> None:
@@ -671,7 +671,7 @@ def test_extend_and_renewal_do_not_confuse_seconds_with_milliseconds(
     lock.release()
 
 
-# CERT-Polska/Artemis 2632
+# Guards against the bug in CERT-Polska/Artemis issue 2632.
 @pytest.mark.slow
 @pytest.mark.timing
 def test_lease_is_renewed_in_a_forked_child(engine_kind: str, node: LocalNode) -> None:
@@ -681,7 +681,7 @@ def test_lease_is_renewed_in_a_forked_child(engine_kind: str, node: LocalNode) -
         finish(process)
 
 
-# tox-dev/filelock 634
+# Guards against the bug in tox-dev/filelock issue 634.
 def test_forked_child_does_not_release_its_parents_lock(engine_kind: str, node: LocalNode) -> None:
     with program(
         "forks", "while_holding", urls=[node.url], engine_kind=engine_kind, thread_local=True
@@ -689,7 +689,7 @@ def test_forked_child_does_not_release_its_parents_lock(engine_kind: str, node: 
         finish(process)
 
 
-# mike-marcacci/node-redlock 11
+# Guards against the bug in mike-marcacci/node-redlock issue 11.
 def test_release_raises_if_the_server_refuses_writes(engine_kind: str) -> None:
     misconf = error("MISCONF Redis is configured to save RDB snapshots, but it's unable to persist to disk.")
 
@@ -705,7 +705,7 @@ def test_release_raises_if_the_server_refuses_writes(engine_kind: str) -> None:
         redbolt.close()
 
 
-# coleifer/walrus 110
+# Guards against the bug in coleifer/walrus issue 110.
 @pytest.mark.timing
 def test_waiter_acquires_promptly_when_a_dead_holders_key_expires(
     node: LocalNode, client_a: LockFactory
@@ -717,7 +717,7 @@ def test_waiter_acquires_promptly_when_a_dead_holders_key_expires(
         assert time.monotonic() - started < 0.3 + 2 * SCHEDULING_DELAY
 
 
-# coleifer/huey 308
+# Guards against the bug in coleifer/huey issue 308.
 @pytest.mark.slow
 @pytest.mark.timing
 def test_killed_workers_lock_expires_within_one_lease(

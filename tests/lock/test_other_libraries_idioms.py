@@ -1,4 +1,4 @@
-"""Usage known from other libraries works, or the error names the right argument or the next step."""
+"""Idioms from other lock libraries either work, or raise an error that names the redbolt equivalent."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_asyncio_timeout_argument_and_wrong_with_form_raise_with_a_hint(
     with pytest.raises(TypeError, match=r"redbolt\.asyncio"):
         async with Lock(URL, "name", engine=engine_kind):  # type: ignore[attr-defined]
             pytest.fail("this block must not run")
-    assert not hasattr(lock, "__enter__")  # so a check for a sync lock gives the right answer
+    assert not hasattr(lock, "__enter__")  # duck typing must not mistake it for a sync lock
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
@@ -111,14 +111,14 @@ def test_fixed_options_cannot_be_changed_after_construction(lock_type: Any) -> N
     lock.order_id = 17
     assert lock.order_id == 17
     assert lock.timeout == 5
-    lock.name = "name"  # the same value: derived classes store their arguments
+    lock.name = "name"  # assigning the same value is allowed, because subclasses often store their arguments
     lock.blocking_timeout = timedelta(seconds=1)
     assert lock.blocking_timeout == 1
 
 
 @pytest.mark.parametrize("lock_type", LOCK_TYPES)
 def test_assigned_options_are_validated_like_constructor_arguments(lock_type: Any) -> None:
-    """Otherwise an invalid value would fail only when the lock is first contended."""
+    """Without this validation, an invalid value would fail only when the lock is first contended."""
     lock = lock_type(URL, "name", sleep=0.3, retry=redbolt.Retry(count=5))
     for name, value, error in (
         ("blocking", None, TypeError),
@@ -136,7 +136,7 @@ def test_assigned_options_are_validated_like_constructor_arguments(lock_type: An
 
 
 def test_a_lock_can_be_subclassed_pickled_and_patched(engine_kind: str, valkey: LocalNode) -> None:
-    """Derived classes have attributes of their own, tests replace methods, some settings may be changed."""
+    """A subclass can add attributes, a test can patch methods, and ``blocking`` can be reassigned."""
 
     class CustomLock(Lock):
         def __init__(self, url: str) -> None:

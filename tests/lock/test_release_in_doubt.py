@@ -44,7 +44,7 @@ def test_release_on_a_dropped_connection_fails_only_if_another_client_holds_the_
             raw(valkey, "CLIENT", "UNPAUSE")
 
     lock = redbolt.Lock(proxy.url, "name", node_timeout=LONG_NODE_TIMEOUT)
-    with lock:  # let the engine detect the release variant
+    with lock:  # warm up, so that the engine detects which release command the server supports
         pass
 
     with pytest.raises((LockLost, ReleaseUnconfirmed)) if is_lost else nullcontext(), lock:

@@ -46,7 +46,7 @@ def single_node(engine_kind, valkeys):
 
 
 def test_a_release_does_not_delete_the_token_of_another_client(single_node):
-    for _ in range(3):  # covers the script, the probe, and the plain command
+    for _ in range(3):  # the engine first uses a script, then probes for the native command, then uses it
         lock = single_node.lock()
         assert lock.acquire()
         single_node.take()
@@ -72,24 +72,24 @@ def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys)
         assert lock.acquire()
         lock.release()  # all connections are open now
         assert lock.acquire()
-        assert lock.lease.token  # a token that was read is replaced at the hand-off
+        assert lock.lease.token  # reading the token forces the hand-off to replace it
         waiters.join(0)
         for server in five_nodes.in_order()[:3]:
             raw(server, "SET", NAME, FOREIGN_TOKEN)
-        with suppress(redbolt.LockLost):  # depends on which nodes answer first
+        with suppress(redbolt.LockLost):  # whether the release raises depends on the order of the replies
             lock.release()
         assert_no_keys_left(five_nodes.in_order()[3:])
         assert waiters.served == []
-        for server in five_nodes.in_order()[:3]:  # on the others, the key may be the waiter's by now
+        for server in five_nodes.in_order()[:3]:  # the other two nodes may already hold the waiter's token
             raw(server, "DEL", NAME)
         waiters.end()
 
 
 def test_a_hand_off_does_not_overwrite_the_token_of_another_client(single_node):
-    for _ in range(3):  # covers the script, the probe, and the plain command
+    for _ in range(3):  # the engine first uses a script, then probes for the native command, then uses it
         lock, waiters = single_node.lock(), Waiters(single_node.lock)
         assert lock.acquire()
-        assert lock.lease.token  # a token that was read is replaced at the hand-off
+        assert lock.lease.token  # reading the token forces the hand-off to replace it
         waiters.join(0)
         single_node.take()
         with pytest.raises(redbolt.LockLost):
@@ -111,7 +111,7 @@ def test_a_key_that_a_hand_off_restored_is_deleted_by_the_next_release(engine_ki
                 eventually(lambda: token_on(missing_key_node) == lock.lease.token, what="the key is restored")
 
         holder = Holder(lock)
-        token = holder.lease.token  # a token that was read is replaced at the hand-off
+        token = holder.lease.token  # reading the token forces the hand-off to replace it
         eventually(lambda: all(token_on(server) == token for server in servers))
         raw(missing_key_node, "DEL", NAME)
         successor = InBackground(hold_as_successor)
@@ -251,7 +251,7 @@ def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
 def test_a_lease_ends_when_it_is_handed_off(single_node):
     make_lock = partial(single_node.lock, timeout=LONG_TIMEOUT, node_timeout=LONG_TIMEOUT)
     holder, waiters, section = Holder(make_lock()), Waiters(make_lock), HeldSection()
-    assert holder.lease.token  # a token that was read is replaced at the hand-off
+    assert holder.lease.token  # reading the token forces the hand-off to replace it
     waiters.join(0, inside=section)
     holder.start_release().result()
     successor = section.inside()
@@ -275,7 +275,7 @@ def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
             engine=engine_kind,
         )
         holder, waiters, section = Holder(make_lock()), Waiters(make_lock), HeldSection()
-        token = holder.lease.token  # a token that was read is replaced at the hand-off
+        token = holder.lease.token  # reading the token forces the hand-off to replace it
         waiters.join(0, inside=section)
         proxy.hold("down")
         releasing = holder.start_release()
@@ -322,7 +322,7 @@ def test_undo_is_retried_before_the_server_closes_the_old_connection(engine_of, 
         eventually(lambda: attempt(engine, token=b"next").verdict == GRANTED)
         undone_on = [one.connection for one in node.received("EVAL") if TOKEN in one.argv]
         may_end.set()
-    assert 0 in undone_on  # the node reads two connections in any order
+    assert 0 in undone_on  # the node may read its connections in any order, so 0 need not be first
     assert max(undone_on) > 0
 
 

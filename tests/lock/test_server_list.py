@@ -1,4 +1,4 @@
-"""Changing the server list of a RedLock, and a server in it that is set up wrongly."""
+"""Changing a RedLock's server list, and the warning about a misconfigured server."""
 
 from itertools import combinations
 

@@ -18,7 +18,9 @@ from tests.support.clients import raw
 
 
 class Provider(redis.credentials.StreamingCredentialProvider):
-    """Records where its credential renewal would run, which the first request for credentials decides."""
+    """Records whether credential renewal would run in a thread or on an event loop. The first request for
+    credentials decides that.
+    """
 
     def __init__(self):
         self.renews_in = self.callback = None

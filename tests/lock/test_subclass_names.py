@@ -51,7 +51,9 @@ PICKLED_NAMES = {
     "zookeeper": {"_folder", "_hosts", "_login", "_rule"},
     "sql": {"_address", "_hosts"},
 }
-"""Names that every release of these classes has had in its pickles. A new one would break subclasses."""
+"""Single-word names that are allowed because pickles of every release contain them. Adding a name could break
+subclasses.
+"""
 
 
 def lock_classes():
@@ -144,7 +146,7 @@ class JobLock(redbolt.zookeeper.Lock):
 
 @pytest.mark.parametrize("own", [{}, {"_key": b"own", "_settings": "own"}])
 def test_pickle_keeps_subclass_attributes_separate_from_internal_state(own):
-    lock = JobLock("zk://127.0.0.1:1", "name")  # nothing connects
+    lock = JobLock("zk://127.0.0.1:1", "name")  # the constructor does not connect
     vars(lock).update(own)
 
     copy = pickle.loads(pickle.dumps(lock))

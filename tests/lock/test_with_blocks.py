@@ -303,7 +303,7 @@ def test_ttl_follows_the_longest_lease_of_the_open_holds(engine_kind: str, valke
         assert 50 < ttl() <= 60
         outer.extend(600, replace_ttl=True)
         with lock(1):
-            assert ttl() > 500  # the outer hold asked for this lease
+            assert ttl() > 500  # the outer hold's 600 s extension still applies
         assert ttl() > 500
 
 
@@ -437,7 +437,9 @@ async def test_holder_may_run_a_second_acquire_in_another_task(
 async def test_calls_wrapped_in_a_task_apply_to_the_callers_lost_lease(
     engine_kind: str, loop_kind: str, valkey: LocalNode
 ) -> None:
-    """This holds even with ``thread_local=False``, while another task has the current lease."""
+    """The calls use the caller's lease even with ``thread_local=False``, while another task has the current
+    lease.
+    """
     lock = redbolt.asyncio.Lock(valkey.url, NAME, 10, thread_local=False, engine=engine_kind)
     await lock.acquire()
     raw(valkey, "DEL", NAME)

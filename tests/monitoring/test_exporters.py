@@ -66,7 +66,7 @@ def test_dashboard_queries_only_exported_metrics() -> None:
         for metric in registry.collect()
         for suffix in (["_count", "_bucket"] if metric.type == "histogram" else ["_total"])
     }
-    stop()  # observers of a whole process would change what later tests see
+    stop()  # observers are process-wide, and would affect later tests
     queried = set(re.findall(r"\bredbolt_\w+", (ROOT / "examples" / "grafana.json").read_text()))
     assert len(queried) == 9
     assert queried <= exported

@@ -1,4 +1,4 @@
-"""`lock_losses`: finds what code writes after its lock was lost."""
+"""The `lock_losses` fixture detects writes that code makes after losing its lock."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def sell(url: str, engine_kind: str) -> None:
 
 
 def line_numbers(function: Any, *texts: str) -> list[int]:
-    """The numbers of the lines with these texts."""
+    """Return the number of the first line in the function that contains each text."""
     import inspect
 
     source, first = inspect.getsourcelines(function)
@@ -67,7 +67,7 @@ def test_lock_losses_checks_custom_write_functions(lock_losses, engine_kind: str
 
     with pytest.raises(AssertionError, match=r"\(save\)") as caught:
         lock_losses(ship, writes=[(Order, "save")])
-    # Only at the last line: `lock.held` catches earlier losses.
+    # Only a loss at the last line is reported, because the `lock.held` check catches earlier losses.
     assert str(caught.value).count("lost at") == 1
     lock_losses(ship)
 
@@ -116,7 +116,7 @@ def test_lock_losses_covers_multi_locks_and_acquires_in_wait_for(
 def test_lock_losses_fails_for_code_that_is_not_repeatable(
     lock_losses, engine_kind: str, valkey: LocalNode
 ) -> None:
-    """Such code cannot be checked: here, the job is skipped in the run that should lose the lock."""
+    """`lock_losses` reruns the code for each loss, but `once` skips the job after its first run."""
 
     @redbolt.once(valkey.url, "report", "24h", engine=engine_kind)
     def report() -> None:
@@ -175,7 +175,7 @@ def test_lock_losses_fails_if_the_lock_cannot_be_removed(lock_losses, redbolt_no
         lock = redbolt.Lock(redbolt_node.url, runs[-1], 10, node_timeout=1)
         stall = redbolt_node.pause if len(runs) > 1 else bool
         with suppress(*caught):
-            lock.acquire(), stall()  # one line, so that the server is silent at the first line under the lock
+            lock.acquire(), stall()  # keep on one line: the server must be paused before the next line
             redbolt_node.resume()
             lock.release()
 
@@ -187,7 +187,7 @@ def test_lock_losses_treats_an_already_deleted_key_as_lost(lock_losses, valkey):
     def sell_after_a_flush():
         with redis.Redis.from_url(valkey.url) as shop, suppress(redbolt.LockLost):
             lock = redbolt.Lock(valkey.url, "lock:chairs", 10)
-            lock.acquire(), shop.delete("lock:chairs")  # one line, so that the key is gone at the next one
+            lock.acquire(), shop.delete("lock:chairs")  # keep on one line: the key must be gone by the next
             shop.set("chairs", 1)
             lock.release()
 

@@ -1,4 +1,4 @@
-"""What is reported to observers, and what is counted."""
+"""The lock events that observers receive, and the statistics built from them."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_released_event_reports_the_total_hold_time(
     if actors.api == "threads":
         one.do(lock.acquire)
     else:
-        one.do(lambda: asyncio.wait_for(lock.acquire(), 10 * SLACK))  # in a task of its own on Python 3.11
+        one.do(lambda: asyncio.wait_for(lock.acquire(), 10 * SLACK))  # Python 3.11 runs this in a new task
     one.do(lock.acquire)
     clock(100)
     one.do(lock.release)
@@ -336,7 +336,9 @@ def test_observer_exception_is_logged_and_does_not_affect_the_lock(
 
 @pytest.fixture
 def interrupts() -> Iterator[list[str]]:
-    """The kinds of events whose observer is interrupted, once each."""
+    """Yield a list of event kinds. For each kind that a test appends, an observer raises
+    `Interrupted` once.
+    """
     due: list[str] = []
 
     def observer(event: Event) -> None:
@@ -394,7 +396,9 @@ def test_reentry_is_undone_if_its_observer_is_interrupted(actors: Actors, interr
 def test_signal_handler_exception_inside_an_observer_reaches_the_caller(
     engine_kind: str, valkey: LocalNode
 ) -> None:
-    """Celery's soft time limit raises like this. The exception must not be treated as an observer error."""
+    """Celery's soft time limit raises from a signal handler. That must not be treated as an
+    observer error.
+    """
 
     def handler(number: int, frame: object) -> None:
         raise TimeoutError("the task takes too long")

@@ -237,7 +237,9 @@ def test_an_observer_must_be_callable():
 
 
 def run_a_shop(server):
-    """One sale, two that are refused, and a limiter that fails. Each name contains "secret"."""
+    """Make one successful sale, two refused sales and one failing limiter call, all with "secret" in their
+    names.
+    """
     stock = redbolt.Stock(server.url, "secret:", node_timeout=5)
     stock.add({"secret-chair": 1})
     for number in range(3):

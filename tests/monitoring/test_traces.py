@@ -1,4 +1,4 @@
-"""Spans, the gauge of waiters, and the events of the compat classes and of locks after `install`."""
+"""Tracing spans, the waiter gauge, and the events of the redis-py compatible locks."""
 
 import asyncio
 from contextlib import closing
@@ -232,7 +232,7 @@ def test_a_gauge_shows_the_waiters(actors, valkey, background, kind):
 
 
 def test_sentry_recipe_records_lock_events_as_child_spans(valkey, engine_kind, monkeypatch):
-    monkeypatch.setattr(events, "observers", ())  # the recipe keeps its observer
+    monkeypatch.setattr(events, "observers", ())  # the recipe never unregisters its observer
     monkeypatch.setattr(events, "has_observers", False)
     [recipe] = [block for block in blocks("docs/monitoring.md") if "sentry_sdk" in block.code]
     exec(recipe.code, {})

@@ -1,4 +1,4 @@
-"""``confirm_release=False``: a release that is sent, and whose reply nobody waits for."""
+"""With ``confirm_release=False``, a release is sent without waiting for its reply."""
 
 import pickle
 from concurrent.futures import wait

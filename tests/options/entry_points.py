@@ -130,7 +130,9 @@ def _stop(lock, **options):
 
 
 class CallResult:
-    """What a call returns, and the locks that it has created. A decorator is applied to a function."""
+    """Records a call's result and the locks that it created. If the call returns a decorator, that is applied
+    to a dummy function.
+    """
 
     def __init__(self, call, for_tasks):
         self.locks = []
@@ -202,7 +204,7 @@ def _engine_settings(lock):
 
 
 def _result_settings(result):
-    """The settings that are not those of a lock."""
+    """Return the settings that the result itself stores, outside its locks."""
     if inspect.isfunction(result):
         return _closure_values(result, set())
     if isinstance(result, LeaderBase):
@@ -221,7 +223,7 @@ def _closure_values(value, seen):
     if isinstance(value, (str, bytes, int, float, tzinfo, type(None))):
         return value
     if id(value) in seen or isinstance(value, (LockBase, SessionBase, partial, dict)):
-        return None  # the options of its locks are read from those locks
+        return None  # lock options are read separately, by `_lock_settings`
     seen.add(id(value))
 
     if inspect.isfunction(value) and value.__closure__:

@@ -1,8 +1,8 @@
 """Every accepted option takes effect, or redbolt reports that it has none.
 
-The options are read from the signatures of the public classes, factory methods and decorators. Each is given
-in each way. It has to change the settings that the object acts on, be refused, or be named in a warning,
-unless it is listed in `DOES_NOT_APPLY`.
+The options are read from the signatures of the public classes, factory methods and decorators. Each option is
+passed as an argument, as a `connect` default and as an attribute. It must change the object's effective
+settings, be rejected, or be named in a warning, unless it is listed in `DOES_NOT_APPLY`.
 """
 
 import logging
@@ -57,7 +57,8 @@ PREREQUISITES = {
 _HOLDER_OPTIONS = "timeout renew max_hold on_lost thread_local raise_on_release_error confirm_release fence"
 _WAITER_OPTIONS = "max_handoffs local_queue waiting sleep blocking blocking_timeout retry"
 DOES_NOT_APPLY = [
-    # (options, objects that they apply to, or else objects that they do not apply to)
+    # Columns: options, the only kinds that they apply to, the kinds that they never apply to. One of the last
+    # two is None.
     ("keep log lock", "stock", None),
     ("expire_idle", "semaphore", None),
     ("quorum retry_count retry_delay clock_drift_factor", "redlock reentrantredlock", None),
@@ -68,7 +69,7 @@ DOES_NOT_APPLY = [
     ("timeout blocking blocking_timeout", None, "once leader"),
     ("fence waiting max_handoffs confirm_release", None, "once"),
 ]
-"""Defaults of `connect` that plainly mean nothing to an object that does not have such a parameter."""
+"""`connect` defaults that an object may silently ignore, because they are meaningless for its kind."""
 
 ALWAYS_SATISFIED = {
     "blocking": ["once"],
@@ -76,7 +77,9 @@ ALWAYS_SATISFIED = {
     "max_handoffs": ["fairlock", "fencedlock", "readwritelock", "semaphore"],
     "thread_local": ["leader"],
 }
-"""Options that ask for what these objects do anyway, such as a fence, or few hand-offs."""
+"""For each option, the kinds that already behave as its sample value requests, so their settings need not
+change.
+"""
 
 NO_SERVER = {"Admission", "Holder", "Lease", "MultiLock", "Node", "Retry", "connect", "engine"}
 """Callables that take no server: data classes, and those that have their own tests here."""
@@ -158,7 +161,9 @@ def test_samples_cover_every_option_and_public_callable():
 
 
 def outcomes_of(checker, make):
-    """Give each option of any class to ``make``, since most signatures end in ``**options``."""
+    """Pass every known option to ``make``, and return the outcomes. Most signatures end in ``**options``, so
+    they accept any name.
+    """
 
     def settings(options):
         return make(options).settings
@@ -187,12 +192,14 @@ def test_option_passed_as_an_argument_is_never_silently_ignored(entry_point, che
 
 @each_entry_point(ENTRY_POINTS)
 def test_option_passed_to_connect_is_never_silently_ignored(entry_point, checker):
-    """A method of the factory gets the default. A class or function gets the factory as its server."""
+    """The option reaches a factory method as a default, and a class or function through the factory passed as
+    its server.
+    """
     outcomes = outcomes_of(checker, partial(checker.make, {}))
     for option in OPTIONS:
         is_own = option in entry_point.options and entry_point.kind not in ("locked", "once", "leader")
         if option in ("fence", "confirm_reentry"):
-            is_own = False  # all locks share one signature
+            is_own = False  # every lock's signature lists these, even where they do not apply
         if outcomes.get(option) == "dropped" and not is_own and does_not_apply(entry_point, option):
             del outcomes[option]
 

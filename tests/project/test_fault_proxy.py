@@ -43,7 +43,8 @@ def test_proxy_without_faults_forwards_all_traffic(
     assert raw(node_proxy, "GET", "name") == big
     assert raw(node, "STRLEN", "name") == len(big)
     assert node_proxy.connections == 3
-    eventually(lambda: min(node_proxy.bytes_up, node_proxy.bytes_down) > len(big))  # counted after the send
+    # The proxy counts bytes only after forwarding them, so its counters can lag.
+    eventually(lambda: min(node_proxy.bytes_up, node_proxy.bytes_down) > len(big))
     eventually(lambda: node_proxy.open_connections == 1)
     client.socket.shutdown(socket.SHUT_WR)
     assert client.read() == b""

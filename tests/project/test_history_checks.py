@@ -1,4 +1,4 @@
-"""How claims, transactions and the log of a stock are checked. `make history` records the history itself."""
+"""Unit tests of the checkers that `make history` runs on lock claims, transactions and stock logs."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_overlapping_claims_are_detected() -> None:
 
 
 def test_an_empty_claim_overlaps_with_nothing() -> None:
-    """A holder whose process was stopped may learn only afterwards that it acquired the lock."""
+    """A claim is empty if a paused process learns of its acquire only after the lease has expired."""
     assert overlaps([Claim("one", 1, 10, "a"), Claim("one", 5, 0, "b")]) == []
 
 
@@ -124,7 +124,7 @@ EXPIRE, CANCEL = Change("expire", "", ONE_CHAIR, until=5), Change("cancel", "a",
 
 
 def test_replay_computes_available_reserved_and_sold_quantities():
-    """An extended reservation outlasts the expiry of another."""
+    """Reservation "b" is extended, so it is still open after reservation "a" has expired."""
     held = [Change("reserve", "b", {"chair": 2}, until=4), Change("extend", "b", {"chair": 2}, until=8)]
     replay = Replay([ADD, RESERVE, *held, EXPIRE, Change("take", "", {"chair": 3})])
     assert replay.violations == []

@@ -69,7 +69,8 @@ def module_name(path: Path) -> str:
 MODULES = {
     module_name(path): path
     for path in SOURCES.rglob("*.py")
-    if not path.read_text().startswith('"""Keeps the import path that')  # only `pickle` imports these
+    # Skip the compatibility modules, which exist only so that old pickles load.
+    if not path.read_text().startswith('"""Keeps the import path that')
 }
 
 

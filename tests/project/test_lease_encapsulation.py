@@ -1,4 +1,4 @@
-"""A lease changes only in its own methods, and its file lists the transitions between its states."""
+"""Only lease.py assigns the fields of a `Lease`, and its table of state transitions is up to date."""
 
 import ast
 import re

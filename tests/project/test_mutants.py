@@ -1,4 +1,4 @@
-"""The mutants still fit the code and the tests, and `make mutants` counts only real kills."""
+"""Each mutant refers to existing code and tests, and `make mutants` counts no accidental error as a kill."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from tests import installed
 ROOT = Path(__file__).parents[2]
 PACKAGE = Path(redbolt.__file__).parent
 
-# Python 3.16 is to stop setting these attributes of a module.
+# Simulates Python 3.16, which is expected to stop setting __loader__, __package__ and __cached__.
 WITHOUT_OLD_ATTRIBUTES = """
 import importlib._bootstrap, sys
 
@@ -85,7 +85,7 @@ def test_the_wheels_keep_the_compiler_flags_of_python():
 
 
 def test_a_wheel_whose_native_engine_has_no_tls_fails_its_test(monkeypatch, tmp_path):
-    monkeypatch.chdir(tmp_path)  # away from the sources
+    monkeypatch.chdir(tmp_path)  # the wheel's test must run outside the source tree
     monkeypatch.setenv("REDBOLT_ENGINE", "native")
     monkeypatch.setattr(load("native"), "why_no_tls", lambda: "no headers")
 

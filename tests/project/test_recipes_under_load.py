@@ -23,7 +23,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.docs import ROOT, blocks
 
 pytestmark = pytest.mark.slow
-REQUESTS, WORKERS, TIMEOUT = 60, 4, 30 * SLACK  # FastAPI has 40 threads
+REQUESTS, WORKERS, TIMEOUT = 60, 4, 30 * SLACK  # the requests outnumber FastAPI's 40 threads
 WORK = """
 import redis
 
@@ -76,7 +76,7 @@ def load(source):
 
 
 def run_count(valkey):
-    """How often the work was done; no update may be lost."""
+    """Return how many times `work` has run, and assert that no update was lost."""
     count, done = raw(valkey, "MGET", "count", "runs")
     assert count == done
     return int(done)
@@ -271,7 +271,8 @@ list(ThreadPoolExecutor({WORKERS}).map(lambda call: call(17), [refund, old_refun
 
 
 def test_a_cron_job_runs_once(recipe, valkey):
-    script = recipe('print("fetching').replace("*/5 * * * *", "@yearly")  # no second run becomes due
+    # Use a yearly schedule, so that no second run becomes due during the test.
+    script = recipe('print("fetching').replace("*/5 * * * *", "@yearly")
     with ThreadPoolExecutor(WORKERS) as hosts:
         list(hosts.map(load, [script] * REQUESTS, timeout=TIMEOUT))
     assert run_count(valkey) == 1
@@ -311,7 +312,8 @@ assert len(set(ThreadPoolExecutor({WORKERS}).map(queue_invoice, [18] * {REQUESTS
     subprocess.run(
         [sys.executable, "-c", recipe("return send_invoice") + load_program], check=True, timeout=TIMEOUT
     )
-    assert raw(valkey, "LLEN", "celery") == run_count(valkey) == 2  # the recipe's own order, and this one
+    # One task is from the recipe's own example call, and one is for order 18.
+    assert raw(valkey, "LLEN", "celery") == run_count(valkey) == 2
 
 
 @pytest.mark.gate

@@ -62,7 +62,8 @@ def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
     assert simulate_hot_lock(3) == outcome
 
 
-FIRST_SEEDS = {"never-asking": 30}  # no earlier seed has a scenario in which nothing else wakes a waiter
+# Seed 30 is the first that detects this mutant: with earlier seeds, something else wakes the waiter.
+FIRST_SEEDS = {"never-asking": 30}
 
 
 @pytest.mark.slow

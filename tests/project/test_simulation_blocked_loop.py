@@ -26,7 +26,7 @@ class StoppedServer(BlockedLoop):
         lock = self.lock(0)
         self.calls += 4
         async with lock:
-            await asyncio.sleep(0.02)  # all connections are made
+            await asyncio.sleep(0.02)  # wait until all servers are connected
         await asyncio.sleep(0.02)
 
         server.pause()
@@ -34,7 +34,7 @@ class StoppedServer(BlockedLoop):
             token = lock.lease.token
             await asyncio.sleep(0.02)
             server.up_ns = lambda: 3600 * 10**9
-        await asyncio.sleep(600)  # the client gives up the connection
+        await asyncio.sleep(600)  # long enough for the client to abandon the connection
         self.restore_server(server)
         assert server.get(NAME) == token
 

@@ -1,4 +1,4 @@
-"""The simulation's silent loss of connections, and its check that released locks are free after a fault."""
+"""The simulation can drop connections silently, and detects released locks that stay held after a fault."""
 
 import socket
 from collections import Counter

@@ -162,7 +162,8 @@ def test_unsafe_teardown(is_first, request):
         late()
 """
 
-# The servers lose the first holder's key in each case, so that a contender gets in. A retry would pass.
+# Breaks mutual exclusion by erasing the holder's key, but only in a case's first run. Retrying the case would
+# hide the failure.
 RARE_FAULT_PLUGIN = """
 import pytest
 seen = set()

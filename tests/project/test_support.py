@@ -197,7 +197,8 @@ def test_redis_py_works_against_a_scripted_node() -> None:
 def assert_script_fails(*scripts: list[Step], talk: Callable[[Client], object], match: str) -> None:
     with pytest.raises(ScriptError, match=match):
         with ScriptedNode(*scripts, timeout=0.1) as node:
-            with suppress(ConnectionResetError), Client(node) as client:  # maybe during the connect
+            # The node may reset the connection while the client is still connecting.
+            with suppress(ConnectionResetError), Client(node) as client:
                 talk(client)
                 node.check()
             node.check()

@@ -1,4 +1,4 @@
-"""The response of each web recipe and example matches its database, even if the lock fails."""
+"""Each web recipe and example reports success only for a committed sale, even if its lock fails."""
 
 import json
 import subprocess
@@ -91,7 +91,7 @@ def test_a_deadline_between_the_read_and_the_write_does_not_oversell(session_rec
     dependency, sales = names["get_session"](), []
 
     def pass_the_deadline():
-        """FastAPI ends the dependency in another thread, and the next buyer gets the lock."""
+        """Simulate a request timeout: another thread closes the session, and the next buyer runs."""
         shop.during_sale = lambda: None
         with ThreadPoolExecutor(1) as pool:
             pool.submit(dependency.close).result()

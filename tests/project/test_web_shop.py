@@ -175,7 +175,7 @@ def test_counts_stay_consistent_when_webhooks_race_with_buyers_and_a_recount(
     )
     assert owned
     assert paid_back
-    assert paid_back == {*orders} - {*owned}  # each payer has either chairs or money
+    assert paid_back == {*orders} - {*owned}  # every buyer who got no chair was refunded
     assert +Counter({order: stock.order(order).cart.get("chair", 0) for order in orders}) == owned
     assert owned_in_sqlite(database) == owned
 

@@ -36,12 +36,12 @@ class Shop:
             return connection.execute(statement).fetchall()
 
     def sell(self, execute=None):
-        """Write a sale through ``execute``, or else commit it at once."""
+        """Record a sale with ``execute``, or by default on a new autocommit connection."""
         (execute or self.query)(SALE)
         self.during_sale()
 
     def load(self, code, statement, work="shop.sell()"):
-        """Run a handler's code, with some work before one of its statements."""
+        """Execute a handler's source with ``work`` inserted before ``statement``, and return its globals."""
         assert code.count(statement) == 1, statement
         code = code.replace(statement, f"{work}; {statement}")
         code = code.replace("redis://localhost:6379", self.node.url)
@@ -79,7 +79,10 @@ class Shop:
 
 
 def asgi(app, method, path, **options):
-    """An error after the response counts as a 500 too, since the server then logs it as a crash."""
+    """Return a function that sends one request to an ASGI app and returns the status code.
+
+    An exception after the response counts as a 500 too, since a server would log it as a crash.
+    """
     import httpx
 
     async def send():
@@ -156,7 +159,9 @@ def fastapi_dependency(shop):
 
 
 def idempotency_key_example(shop):
-    shop.lock_options += ", timeout=2"  # the function tries to store its result until the lease ends
+    # Use a short lease: in an outage, the idempotent function retries storing its result until the lease
+    # ends.
+    shop.lock_options += ", timeout=2"
     app = shop.load(read_example("idempotency_key.py"), "charges.append(")["app"]
     app.state.redis = shop.node.url
     return asgi(app, "POST", "/accounts/7/payments", json={"cents": 1}, headers={"Idempotency-Key": "1"})

@@ -1,7 +1,8 @@
 """The calls that the recovery tests make, all with default options. To add one, subclass `Call` and list the
 subclass in `CALLS`.
 
-Each is written once, as a coroutine. For threads it never suspends, and `run_sync` runs it.
+Each call is written once, as a coroutine. With the thread API the coroutine never suspends, and `run_sync`
+runs it.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from types import MappingProxyType
 import redbolt
 
 ONE_PRIMARY = ("redis", "sentinel", "cluster")
-LEASE = 30  # seconds, by default
+LEASE = 30  # seconds, redbolt's default TTL
 SOCKET_TIMEOUT = 5  # seconds, redis-py's default
 
 
@@ -213,7 +214,7 @@ class Transaction(WithBlock):
 
 
 class Once(WithBlock):
-    """`once` waits for the servers for one lease length, both before and after the job."""
+    """During an outage, `once` retries for one lease length, both before and after the job."""
 
     can_wait = False
 
@@ -300,7 +301,7 @@ class Installed(RedisPy):
 
     contender = "RedisPy"
     group_options = MappingProxyType({})
-    repeats_release = False  # redis-py supports this only from 8.2
+    repeats_release = False  # redis-py can retry a failed release only since 8.2
 
     def __init__(self, urls, is_async):
         super().__init__(urls, is_async)

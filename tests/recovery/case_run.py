@@ -15,9 +15,9 @@ from tests.support.timing_checks import TimingFailure
 
 FREE_WITHIN = 3  # seconds until a released lock is free
 FREE_AFTER_HUNG_PRIMARY = 4.5  # a release that is retried at a cluster's hung primary waits 3 s there
-NORMAL_WITHIN = 1  # until new calls succeed
-SPARE_WITHIN = 3  # until spare connections are closed
-EXIT_WITHIN = 60  # only the exit status matters, unless the process hangs
+NORMAL_WITHIN = 1  # seconds until new calls succeed
+SPARE_WITHIN = 3  # seconds until spare connections are closed
+EXIT_WITHIN = 60  # seconds; generous, because it only has to detect a hang
 BLOCKING_TIMEOUT = 6  # for an uncontended lock
 
 _startup_slots = threading.Semaphore(3)  # a startup keeps a core busy, and would delay the running cases
@@ -29,14 +29,14 @@ class CaseRun:
 
     Attributes:
         slack: the seconds that are added to each limit of time.
-        fault_beginning, fault_began, fault_ended: when the fault was started, was complete, and was over.
-        reachable: since when the subject could reach the server. A connection that is spared counts.
+        fault_beginning, fault_began, fault_ended: when the fault was started, took effect, and was over.
+        reachable: since when the subject could reach the server, also on a connection that survived.
         contender_uses: the watcher's attempts, by the name of the lock.
         uncontended_calls: the subject's calls for locks that nobody else had.
-        probes: those of them that it made one after the other, from the fault on.
-        released: the use whose release the moment is about.
+        probes: the uncontended calls that the subject made sequentially after the fault began.
+        released: the use whose release is under test.
         renewed_use: the use whose lease had to be renewed.
-        handover: the watcher's use of a lock, and that of the subject which waited for it.
+        handover: the watcher's use of a lock, and the subject's use that waited for that lock.
         timeout_error: the error, if a step of the run timed out.
         connections_kept: how many connections each server had from the subject, some time after a refusal.
     """
@@ -168,7 +168,9 @@ class CaseRun:
             self.contender_uses[name] = self.watcher.start(name, insists=True)
 
     def _check_release(self, use):
-        """Of the calls of a burst, only those that have failed are watched, to keep the watcher light."""
+        """Have the watcher check that the lock becomes free. Successful calls of a burst are skipped, to
+        limit the watcher's load.
+        """
         if use.entered and (use.error or use not in self.uncontended_calls or use in self.probes):
             self._watch(use.name)
 

@@ -1,8 +1,7 @@
 """The recovery test matrix: the valid combinations, and a selection that covers each pair of values.
 
 A case is a fault (`faults.py`) on a deployment (`deployments.py`), a call (`calls.py`), the moment at which
-the
-fault is injected (`moments.py`), an engine, and a concurrency model. `case_run.py` runs the case, and
+the fault is injected (`moments.py`), an engine, and a concurrency model. `case_run.py` runs the case, and
 `rules.py` checks the result.
 """
 
@@ -27,8 +26,8 @@ class Case(NamedTuple):
     """One combination of the matrix.
 
     Attributes:
-        acquire: how the process asks for free locks, in a burst and after the moment.
-        afterwards: whether its next calls follow the moment at once, or only when all must be normal.
+        acquire: whether the uncontended acquires, in a burst and after the fault, are blocking.
+        afterwards: whether the next calls start at once ("busy") or after the recovery deadline ("idle").
     """
 
     fault: str
@@ -162,7 +161,7 @@ def _hash(value):
 
 
 def pairwise():
-    """The fixed cases, and for each fault and call the variants that add most pairs, until all occur."""
+    """Return the fixed cases, plus greedily chosen cases until every pair of values is covered."""
     chosen = SAMPLE + EXTRA_CASES
     covered = set().union(*map(_pairs, chosen))
     rows = [sorted(_variants(*row), key=_hash) for row in sorted(_rows(), key=_hash)]

@@ -1,4 +1,4 @@
-"""Runs the selected cases side by side. pytest knows the options if this folder is on its command line."""
+"""Runs the selected cases concurrently. The options exist only if this folder is on pytest's command line."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -58,7 +58,7 @@ def run_case(request, tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def _engines_loaded():
-    """In this folder, redbolt runs only in other processes."""
+    """Disable the engine warm-up: in this folder, redbolt runs only in other processes."""
 
 
 @pytest.fixture

@@ -90,7 +90,7 @@ class RoutedDeployment(Deployment):
         return [self.enter_context(Route(new.port, NEW_ADDRESS, route.port)) for route, new in pairs]
 
     def move_name(self):
-        """Promote the standbys, and let the name lead to them. Returns the routes to the old servers."""
+        """Promote the standbys, and point the host name to them. Returns the routes to the old servers."""
         old, self.routes = self.routes, self.route_to_standbys()
         self.promote()
         self.switch_over(self.watcher_routes)
@@ -282,7 +282,8 @@ class MariaDB(Database):
 
     def limit_clients(self, free_slots):
         limit = len(self.server.sessions()) + free_slots
-        self.server.admin(f"ALTER USER shop WITH MAX_USER_CONNECTIONS {limit or -1}")  # 0 means no limit
+        # 0 is unlimited; -1 is none.
+        self.server.admin(f"ALTER USER shop WITH MAX_USER_CONNECTIONS {limit or -1}")
 
     def lift_limit(self):
         self.server.admin("ALTER USER shop WITH MAX_USER_CONNECTIONS 1000")

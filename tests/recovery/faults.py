@@ -15,12 +15,13 @@ class Fault:
     Attributes:
         deployments: the kinds of deployment that the fault applies to.
         seconds: the time between `begin` and `end`.
-        is_silent: whether connections are lost without a sign, so that only a timeout can reveal it.
-        keeps_connections: whether it only keeps new connections out. It then lasts until the moment ends it.
+        is_silent: whether connections are dropped silently, so that only a timeout reveals the fault.
+        keeps_connections: whether the fault only blocks new connections. It then lasts until the function
+            in `moments.py` has returned.
         free_slots: how many more connections a full server admits.
-        old_routes: the routes to the addresses that the host name no longer stands for.
+        old_routes: the routes to the addresses that the host name no longer resolves to.
         premature_routes: the routes to addresses that DNS announces while the old server is healthy.
-        is_harmless: whether callers must not notice it at all.
+        is_harmless: whether callers must not notice the event at all.
     """
 
     deployments = ROUTED
@@ -33,7 +34,7 @@ class Fault:
         self.deployment = deployment
 
     def prepare(self):
-        """Change the site before the processes start."""
+        """Set up the deployment for this fault, before the processes start."""
 
     def begin(self):
         raise NotImplementedError
@@ -127,7 +128,7 @@ class PostgreSQLFailover(Fault):
 
 
 class NameMoves(Fault):
-    """The data and the host name move to another server. The old one ends its connections, and runs on."""
+    """The data and the host name move to a new server. The old server resets its connections but stays up."""
 
     deployments = WITH_STANDBY
 
@@ -173,7 +174,7 @@ class ReplacedPassword(Fault):
 
 
 class ClientLimit(Fault):
-    """The server itself has reached its limit of clients, and says so."""
+    """The server has reached its client limit, and rejects new connections with its standard error."""
 
     keeps_connections = True
 
@@ -215,11 +216,11 @@ class ClientLimitBacklog(ClientLimitHangsUp):
     """A full server leaves new connections in its listen backlog."""
 
     def refuse(self, transport):
-        """The connection is served when the fault ends."""
+        """Leave the connection waiting; it is served when the fault ends."""
 
 
 class FullPooler(Fault):
-    """PgBouncer accepts the login, and lets the first statement wait."""
+    """PgBouncer's pool is full: a new client can authenticate, but its first statement blocks."""
 
     deployments = ("postgresql",)
     keeps_connections = True
@@ -249,7 +250,7 @@ class OneFailedConnect(HarmlessEvent):
     """A load balancer closes one new connection during the handshake."""
 
     def prepare(self):
-        self.deployment.set_password("secret")  # without a handshake, the close would lose a request instead
+        self.deployment.set_password("secret")  # forces a handshake; otherwise the close would hit a request
 
     def begin(self):
         for route in self.deployment.routes:

@@ -45,7 +45,7 @@ def burst(run):
 
 
 def holds(run):
-    """The fault begins just before the first renewal. The holder stays until it has renewed or lost."""
+    """The fault begins just before the first renewal. The lock is held until it is renewed or lost."""
     use = run.hold(NAME)
     time.sleep(RENEWAL_INTERVAL - 1.5 if run.call.is_renewed else 1)
     run.begin_fault()
@@ -57,7 +57,7 @@ def holds(run):
         )
         if use.lost:
             run.watcher.wait_for(lambda: run.contender_uses[NAME].entered, 3)
-        elif run.fault.is_silent:  # the renewal may have been the first timeout
+        elif run.fault.is_silent:  # the renewal may have just detected the fault, so wait for recovery
             run.await_normal()
     run.release(use)
 

@@ -30,13 +30,13 @@ class Use:
 
     Attributes:
         wait: the ``blocking_timeout``; 0 for a call that does not wait.
-        stays: whether it holds until it is told to leave.
-        insists: whether it tries again and again until it has entered.
-        repeats_release: whether it repeats a release that has failed.
-        forks: whether it runs in a forked child.
-        entered, leaving: it was the holder between these times.
-        renewed, lost: when it last saw its lease grow, and when it found it lost.
-        unconfirmed: when the last release began that it had to repeat.
+        stays: whether the caller holds the lock until `Process.leave` is called.
+        insists: whether the caller retries until it has acquired the lock.
+        repeats_release: whether the caller retries a failed release.
+        forks: whether the call runs in a forked child.
+        entered, leaving: the caller held the lock between these times.
+        renewed, lost: when the caller last saw a renewal, and when it found its lease lost.
+        unconfirmed: the start of the last release that failed and was retried.
     """
 
     id: int

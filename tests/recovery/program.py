@@ -1,4 +1,5 @@
-"""The program of both processes. It makes the calls that the test requests, and reports their events.
+"""The program that both the subject and the watcher run. It makes the calls that the test requests, and
+reports their events.
 
     python -m tests.recovery.program DESCRIPTOR CONCURRENCY CALL URL...
 

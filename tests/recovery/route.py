@@ -35,7 +35,7 @@ class Endpoint(asyncio.Protocol):
 
     def eof_received(self):
         self.enqueue(END)
-        return True  # only the other side may answer the end of a stream
+        return True  # stay half-open until the other side closes too
 
     def connection_lost(self, error):
         if error is not None:
@@ -96,7 +96,7 @@ class Connection:
         opened, closed: when it was accepted, and when either side began to close it.
         is_admitted: whether it was passed on to the server.
         is_lost: whether it drops all data, although it looks open.
-        unanswered: when the client first sent something after that.
+        unanswered: when the client first sent data after the connection was lost.
     """
 
     def __init__(self, route):
@@ -118,9 +118,9 @@ class Route:
     """A context manager that listens on ``host`` and forwards to a port of 127.0.0.1.
 
     Attributes:
-        target: that port, for new connections.
+        target: the server's port, for new connections.
         latency: the seconds by which data is delayed in each direction.
-        connections: all that it has accepted.
+        connections: all connections accepted so far.
         unanswered_connect: when a client first tried to connect after `blackhole`.
         hang_ups: how many of the next connections are closed at once.
     """

@@ -10,7 +10,7 @@ from tests.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
 from tests.support.timing_checks import TimingFailure
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
-MAX_WAITER_SLEEP = 2  # seconds, of a waiter while the lock is free
+MAX_WAITER_SLEEP = 2  # seconds that a waiter may keep sleeping while the lock is free
 CLIENT_BACKOFF = 1  # seconds, between two tries of redis-py
 MAX_CALL_TIME = 0.5  # seconds for an uncontended acquire or a release, during a harmless event
 
@@ -143,7 +143,9 @@ def healthy_server_is_kept(run):
 
 
 def dns_change_is_followed(run):
-    """Each fault with old routes has closed or lost all their connections."""
+    """No new connection may go to the old address, because the fault has closed or dropped all connections to
+    it, which must trigger a DNS lookup.
+    """
     for route in run.fault.old_routes:
         if late := [
             connection.opened for connection in route.connections if connection.opened > run.fault_began

@@ -1,1 +1,1 @@
-"""The round trips that callers wait for."""
+"""Tests that count the network round trips of each call."""

@@ -30,7 +30,7 @@ def plain_lock(worker):
 @row(UNCONFIRMED_ROW)
 def unconfirmed_release(worker):
     worker.count_block(worker.lock(confirm_release=False))
-    eventually(lambda: not unconfirmed._state.pending, 20)  # the reply must arrive before the clock jumps
+    eventually(lambda: not unconfirmed._state.pending, 20)  # await the release's reply before the clock jumps
 
 
 @row("`with` on a `ReentrantLock`, `FencedLock`, `FairLock`, `ReadWriteLock` or `Semaphore`")
@@ -84,7 +84,7 @@ def methods(worker):
 @row("an `acquire(blocking=False)` that another process's lock refuses")
 def refused(worker):
     name = new_name()
-    # A key that this process does not hold.
+    # A latch creates the key without a local lease, so the lock looks held by another process.
     worker.do(lambda: worker.make("CountDownLatch", name).set_count(1))
     assert not worker.count(worker.make("Lock", name).acquire, blocking=False)
 

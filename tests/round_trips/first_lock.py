@@ -1,4 +1,5 @@
-"""Prints its process id, waits for a line, uses its first lock, and prints a line.
+"""A program that uses its first lock. Before and after that, it prints its PID and waits for an
+input line.
 
 Arguments: a URL, an engine, "threads" or "tasks", and "process" or "child".
 """

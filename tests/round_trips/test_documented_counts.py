@@ -53,7 +53,7 @@ def worker(servers, server, clock, actors, monkeypatch):
 
 
 def connect(worker, row):
-    """Open the connections with a query, so that the first call of each kind counts too."""
+    """Open the connections with `locked()`, so that the row's first call is counted without connecting."""
     worker.idle_seconds = 0
     if row == INSTALLED_ROW:
         lock = worker.client.lock(new_name())

@@ -8,8 +8,8 @@ import redis.asyncio
 
 import redbolt.asyncio
 
-LEASE = 3600  # outlasts the idle periods
-NODE_TIMEOUT = 120  # a reply that nobody awaits must not be overdue after an idle period
+LEASE = 3600  # seconds; longer than the simulated idle periods
+NODE_TIMEOUT = 120  # seconds; so that an unread reply does not time out during an idle period
 
 
 def new_name():
@@ -18,7 +18,9 @@ def new_name():
 
 
 class Worker:
-    """Uses the first of the ``urls``, or all of them for a quorum."""
+    """Makes calls and records their round trips. Quorum locks use all ``urls``, other types only
+    the first.
+    """
 
     def __init__(self, actors, network, urls, clock):
         self.is_task = actors.api == "tasks"
@@ -33,7 +35,7 @@ class Worker:
         self._clock = clock
 
     def make(self, kind, *arguments, **options):
-        """Call the class or the function with this name."""
+        """Call the redbolt class or function named ``kind`` with this worker's servers and options."""
         target = self.urls if "RedLock" in kind else self.urls[0]
         options |= {"engine": self.engine_kind, "node_timeout": NODE_TIMEOUT}
         return getattr(self.module, kind)(target, *arguments, **options)
@@ -67,7 +69,7 @@ class Worker:
         return self.make(decorator, lambda: name, **options)(async_job if self.is_task else job)
 
     def count(self, call, *arguments, **options):
-        """Idle, make the call, and return its result."""
+        """Simulate an idle period, make the call, record its round trips, and return its result."""
         self._idle()
         with self._network.counting() as count:
             result = self.do(partial(call, *arguments, **options))

@@ -47,7 +47,7 @@ from .mutants import (
 MAX_REPORTED = 10
 PROGRESS_EVERY = 100  # seeds
 
-_found_mutants: set[str] = set()  # in this process
+_found_mutants: set[str] = set()  # the mutants that this process has already detected
 
 
 class Result(NamedTuple):
@@ -101,7 +101,7 @@ def run_seed(seed: int, events: int, mutant: str | None) -> Result:
             outcome = scenario(seed, events, mutant)
         except Violation as violation:
             result.violations.append(f"{scenario.__name__}: {violation}")
-        except Exception as error:  # the library raised it in a client
+        except Exception as error:  # an unexpected error from the library
             if mutant is not None:  # a mutant that no longer fits the code must not count as found
                 raise
             result.violations.append(f"{scenario.__name__}: {error!r}")

@@ -24,7 +24,7 @@ from .world import MS, Violation
 
 __all__ = ["simulate_blocked_loop"]
 
-POLLING_CLIENTS = 0, 9  # the first one shares its queue with callers that wait
+POLLING_CLIENTS = 0, 9  # client 0 shares its local queue with blocking callers
 
 
 class BlockedLoop(MutualExclusion):
@@ -49,7 +49,7 @@ class BlockedLoop(MutualExclusion):
         """
         if begun_ns <= self.unblocked_ns + ITERATION_NS:
             begun_ns = max(begun_ns, self.unblocked_ns)
-            limit += 1.0  # the engine gives a request more time in a loop that was late
+            limit += 1.0  # the engine extends request timeouts after the loop was blocked
         super().check_duration(begun_ns, limit, what)
 
     def block_loop(self) -> None:

@@ -14,7 +14,7 @@ __all__ = ["NEVER_MS", "Commands", "ErrorReply", "Reply", "encode_reply"]
 
 NEVER_MS: Final = 1 << 62
 """The expiry time of a key without a TTL."""
-_EPOCH: Final = 1_700_000_000  # the queue's script tells a deadline from other numbers by its length
+_EPOCH: Final = 1_700_000_000  # realistic, because the queue script recognizes deadlines by their length
 _TYPES: Final = {type(None): "none", bytes: "string", dict: "hash", set: "set", list: "list"}
 
 

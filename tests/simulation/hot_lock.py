@@ -1,4 +1,4 @@
-"""One run: processes that wait for one lock in the queue on the server, most with default leases.
+"""Scenario: processes wait for one lock in the server-side queue, in most runs with default leases.
 
 The sales, invariants and faults are those of `tests.simulation.transactions`. In addition, notifications are
 late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock. In every
@@ -44,7 +44,7 @@ DELIVERY_WEIGHTS = {"sent": 90, "late": 5, "lost": 2, "overslept": 3}
 
 @types.coroutine
 def run_while_awake(awake: asyncio.Event, work: Coroutine[Any, Any, None]) -> Generator[Any, None, None]:
-    """Run a coroutine, and hold it up while the event is not set."""
+    """Run a coroutine, but suspend it while ``awake`` is not set, as if its process were frozen."""
     error = None
     while True:
         try:
@@ -88,7 +88,7 @@ class HotLock(Ledger):
 
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
-        self.lease_ms = 1000  # also the scale of faults and long blocks, which outlast a reservation
+        self.lease_ms = 1000  # also scales faults and long holds, so that they outlast a reservation
         self.has_default_leases = seed % 4 != 3
         if seed % 3 == 2:
             self.tasks = 1, 2
@@ -193,7 +193,7 @@ class HotLock(Ledger):
     # ---- after the faults ----
 
     async def finish(self, clients: int) -> None:
-        await asyncio.sleep(3)  # the last faults end
+        await asyncio.sleep(3)  # wait for the last faults to end
         await super().finish(clients)
         self.seen.update({f"doors {state}": count for state, count in self.server.pops.items()})
 

@@ -1,9 +1,9 @@
 """The `mutual_exclusion` scenario with undos that reach a node while their token is in use.
 
-The connection on which a node grants the lock stalls. The client gives it up and opens another one, on which
-a renewal can restore the token. Then other nodes fail, so that a quorum needs this node. When the stalled
-connection ends, the undo of its unanswered write follows. A holder that has counted the node for a renewal is
-then left with less than a quorum, and a second holder can enter.
+The connection on which a node grants the lock stalls. The client abandons it and opens a new connection, on
+which a renewal can restore the token. Then other nodes fail, so that a quorum needs this node. When the
+stalled connection ends, the client undoes its unanswered write. If the holder wrongly counted this node's
+vote for a renewal, it would be left with less than a quorum, and a second holder could enter.
 
 The leases are long, because a connection is given up only after a second, and an undo expires with its lease.
 """

@@ -121,7 +121,7 @@ class Loop(asyncio.SelectorEventLoop):
 
 
 class _Watchdog:
-    """Runs the watchdog when it is due, in the only thread that there is."""
+    """Runs the watchdog's iterations as simulation events, instead of in a separate thread."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -215,7 +215,7 @@ def _discard_undos(ended: pool.Pool) -> None:
 @contextlib.contextmanager
 def simulated_environment(world: World, seed: int) -> Iterator[Loop]:
     """Run the library in this world during the block."""
-    tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # a prefix is unique, too
+    tokens = ((b"%032x" % number)[::-1] for number in itertools.count(1))  # reversed, for unique prefixes
     begin = pool.Pool._reset
 
     def new_token(label: bytes) -> bytes:
@@ -279,7 +279,7 @@ def simulated_environment(world: World, seed: int) -> Iterator[Loop]:
                     stack.enter_context(mock.patch.object(module, name, stand_in))
         lifecycle._free_receipt_suffixes.clear()  # receipt names are derived from tokens
         stack.callback(lifecycle._free_receipt_suffixes.clear)
-        outage._outages.clear()  # their timestamps come from another clock
+        outage._outages.clear()  # outages recorded earlier have timestamps of another clock
         stack.callback(outage._outages.clear)
         late_deletes._recent_deletes.clear()  # every run uses the same tokens and times
         world.wake_watchdog = simulated_watchdog.wake

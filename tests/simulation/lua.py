@@ -37,7 +37,7 @@ def digest(text: bytes) -> bytes:
 
 @cache
 def _interpreter() -> tuple[Any, Any]:
-    from lupa.lua51 import LuaRuntime  # the processes of a history import this package, and need no Lua
+    from lupa.lua51 import LuaRuntime  # lazy: the history tests import this package but need no Lua
 
     lua = LuaRuntime(encoding=None)
     return lua, lua.execute(_SERVER, digest)
@@ -55,8 +55,8 @@ def evaluate(
     execute: Callable[..., Reply],
     is_recent: bool,
 ) -> Reply:
-    """Run a script, whose commands go to ``execute``. Unless ``is_recent``, it sees Redis 5. An error in the
-    script itself is raised.
+    """Run a script, whose commands go to ``execute``. Unless ``is_recent``, the script sees the Lua API of
+    Redis 5. A Lua error in the script raises an exception.
     """
     lua, run = _interpreter()
 

@@ -38,7 +38,7 @@ from .world import MS, Server, Violation
 __all__ = ["MutualExclusion", "simulate_exclusion"]
 
 NAME = b"name"
-MAX_CLOCK_RATE = 1.0099  # of a node's clock relative to ours: just below the drift factor
+MAX_CLOCK_RATE = 1.0099  # a node's clock speed relative to the client's; just within the drift allowance
 SLACK = 0.01  # seconds that a call may exceed its timeout: a round trip, and the engine's backoffs
 MAX_COMMANDS = 60  # per call and node
 MAX_WAITER_COMMANDS = 250  # per waiter, second and node: some retry after 50 ms at the latest
@@ -50,7 +50,7 @@ class MutualExclusion(Simulation):
     node_counts: Sequence[int] = range(1, 8)
     leases_ms = (200, 500, 1000, 2000)
     renewed_share = 0.3
-    renewed_holds = (0.0, 2.0)  # the shortest and the longest, in leases
+    renewed_holds = (0.0, 2.0)  # minimum and maximum hold time of a renewed lock, in lease lengths
 
     confirms_release = True
 
@@ -60,7 +60,7 @@ class MutualExclusion(Simulation):
         self.node_count = rng.choice(self.node_counts)
         self.quorum = self.node_count // 2 + 1
         self.lease_ms = rng.choice(self.leases_ms)
-        # Nodes may lose their data, and are then not trusted for a while.
+        # In some runs nodes lose their data, and the locks then use ``restart_grace``.
         self.loses_data = rng.random() < 0.3
         self.leases: list[Lease] = []
         self.released: dict[bytes, int] = {}
@@ -164,7 +164,7 @@ class MutualExclusion(Simulation):
                 token = f"{client} {number} {token_number}"
                 if (
                     token.encode() not in self.abandoned - self.handed_off
-                ):  # else it is the token of a cancelled holder
+                ):  # otherwise reuse the token of a cancelled holder
                     token_number += 1
                     token = f"{client} {number} {token_number}"
                 self.leases = [lease for lease in self.leases if lease.token != token.encode()]
@@ -186,8 +186,8 @@ class MutualExclusion(Simulation):
         except LockError:
             self.seen["unavailable"] += 1
             granted = False
-        for_releases = 0 if self.confirms_release else 2 * NODE_TIMEOUT  # awaits a release, then retries
-        # One more attempt follows the queue request.
+        for_releases = 0 if self.confirms_release else 2 * NODE_TIMEOUT  # a pending release, plus one retry
+        # A queue request in flight at the deadline is followed by one more attempt.
         for_queue = NODE_TIMEOUT if self.was_asking_queue(begun, begun + int(wait * 1e9)) else 0
         self.check_duration(
             begun, wait + NODE_TIMEOUT + for_releases + for_queue, f"an acquire that waits for {wait} s"
@@ -238,7 +238,7 @@ class MutualExclusion(Simulation):
             raise Violation(f"{what} has taken {took:.4f} s, at most {limit + SLACK:.4f} s are allowed")
 
     async def contender(self, client: int) -> None:
-        """Try exactly when the key expires on the node that completes a free quorum."""
+        """Try to acquire the lock exactly when its key has expired on a quorum of nodes."""
         lock = self.lock(client, blocking=False)
         while not self.is_stopping:
             ends = sorted(

@@ -1,4 +1,4 @@
-"""One run: unevenly loaded processes share a lock without faults, and later arrivals overtake a caller only
+"""Scenario: unevenly loaded processes share a lock without faults, and later arrivals overtake a caller only
 as often as docs/guarantees.md allows.
 
 The seed draws the lock type, the number of processes, and for each process its callers, its hold time and its

@@ -47,8 +47,8 @@ MAX_CLIENTS = 3
 PORTS_PER_PROCESS = 10  # each process has its own address for each server
 OTHER, DATA, PERMITS = b"other", b"data", b"{name}:timeout"
 BLOCKING_TIMEOUT = 8.0  # seconds
-EVENTS_PER_ROUND = 300  # roughly, unless a waiter polls
-MAX_EVENTS_FACTOR = 100  # times the planned events; more than that indicates a livelock
+EVENTS_PER_ROUND = 300  # an estimate; polling waiters cause more
+MAX_EVENTS_FACTOR = 100  # a run with this many times the planned events counts as a livelock
 LASTING_FAULTS = "pause", "crash", "cut", "slow", "full"
 
 
@@ -68,10 +68,10 @@ class Kind(NamedTuple):
     """A way to use a lock.
 
     Attributes:
-        make: takes the server or servers, the name, and options.
-        use: the method of `Recovery` that acquires, holds and releases it.
-        node_counts: on how many servers it may be.
-        contender: makes a lock that it keeps out, if it does not keep out its own kind.
+        make: creates the lock from the server or servers, the name, and options.
+        use: the method of `Recovery` that acquires, holds and releases the lock.
+        node_counts: the possible numbers of servers.
+        contender: creates a conflicting lock, if two locks of this kind do not exclude each other.
     """
 
     make: Callable[..., Any]
@@ -112,12 +112,12 @@ class Recovery(Simulation):
     """The state of one run.
 
     Attributes:
-        leases: those that have been granted in this round.
+        leases: the leases granted in this round.
         held: the tokens of each task, from its grant until the end of its release.
         released: for each token that may still be on a server, when its release has ended.
-        faults: how many are under way.
-        faults_ended_ns: when the last one has ended.
-        planned_faults: the faults of this round that have not begun, by what they wait for.
+        faults: the number of active faults.
+        faults_ended_ns: when the last fault ended.
+        planned_faults: the faults of this round that have not begun, by the moment that triggers them.
         history: what has happened in this round, for the message of a violation.
     """
 
@@ -161,7 +161,7 @@ class Recovery(Simulation):
         return sum(has_token(server, token) for server in self.servers)
 
     def check_at(self, when_ns: int) -> None:
-        """Make sure that there is an event at this time."""
+        """Schedule an empty event, so that the invariants are checked at this time."""
         self.world.at(when_ns, lambda: None)
 
     def note(self, what: str) -> None:
@@ -234,7 +234,7 @@ class Recovery(Simulation):
 
     async def in_update(self, lock: Lock, caller: str) -> None:
         def change(tx: Any) -> None:
-            self.enter(caller, [self.servers[0].get(NAME)])  # a function of a batch sees no lease
+            self.enter(caller, [self.servers[0].get(NAME)])  # an update function has no lease to read
             tx[DATA] = caller
             self.trigger_faults("release")
 
@@ -250,7 +250,7 @@ class Recovery(Simulation):
             self.released.pop(token, None)  # a hand-off may keep the token
 
     async def hold(self, caller: str, *leases: Any) -> None:
-        """Most blocks are short. A few last until the lease is renewed."""
+        """Hold the lock for a random time: usually briefly, sometimes until the lease is renewed."""
         self.leases += leases
         self.enter(caller, [lease.value for lease in leases])
         self.trigger_faults("grant")
@@ -332,7 +332,7 @@ class Recovery(Simulation):
         self.seen["recoveries"] += 1
 
     async def connect(self, client: int) -> None:
-        """Use the lock once. A caller that waits gets past the connections that were lost earlier."""
+        """Use the lock once. A blocking acquire replaces the connections that earlier faults dropped."""
         try:
             async with self.lock(self.kind.make, client, blocking_timeout=BLOCKING_TIMEOUT):
                 await asyncio.sleep(0.01)

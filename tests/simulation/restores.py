@@ -45,7 +45,7 @@ class Restores(Simulation):
             for process in HOLDER, CONTENDER, OPERATOR:
                 self.world.servers[process + server.port] = server
                 self.world.added_latency_ns[process + server.port] = rng.choice((0, 2, 40)) * MS
-        self.interval = rng.choice((0.2, 0.7))  # between extensions
+        self.interval = rng.choice((0.2, 0.7))  # seconds between extensions
         self.is_being_evicted = self.is_evicted = False
 
     def on_delete(self, peer: Socket, value: Any) -> None:

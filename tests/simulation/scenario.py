@@ -27,19 +27,19 @@ class Outcome(NamedTuple):
     events: int
     grants: int
     digest: str
-    """A hash of all grants and their times: two runs of one seed have the same."""
+    """A hash of all grants and their times. Runs with the same seed have the same digest."""
     seen: Counter[str]
 
 
 class Simulation:
-    """A run. Its subclasses say what the clients do, and what must hold.
+    """One simulation run. Subclasses define the clients' behaviour and the invariants.
 
     Attributes:
         events: how many events there are before the faults end.
         is_worst_case: whether messages take no time, or nearly all of the node timeout.
         loses_data: whether nodes may lose their data.
         is_stopping: whether the clients should stop.
-        seen: how often what has occurred.
+        seen: the number of occurrences of each kind of event.
     """
 
     lease_ms: int
@@ -122,7 +122,7 @@ class Simulation:
                 self.restore_server(server)
 
     def inject_fault(self, fault: str, server: Server) -> None:
-        """Begin one of the `FAULTS`. `restore_server` ends those that last."""
+        """Begin one of the `FAULTS`. Lasting faults continue until `restore_server` is called."""
         self.seen[fault] += 1
         if fault == "pause" and server.up:
             server.pause()

@@ -22,8 +22,8 @@ class Socket:
         self.fd = world.new_fd()
         self.tracks = False
         self.port = 0
-        self.closed_ns = 0  # when the client closed it; 0 until then
-        self.given_up_ns = 0  # when the client last closed it or shut it down; 0 until then
+        self.closed_ns = 0  # when the client closed the socket; 0 until then
+        self.given_up_ns = 0  # when the client last closed or shut down the socket; 0 until then
         self.channels: set[bytes] = set()
         self._server: Server | None = None
         self._open = False
@@ -35,7 +35,7 @@ class Socket:
         self._stalled: deque[Callable[[], object]] | None = None  # the messages that a stall holds back
         self.is_lost = False
         self.bytes_down = 0  # sent by the server
-        self._reads = [(0, 0)]  # the total bytes that the client had read, and when; until it gave up
+        self._reads = [(0, 0)]  # (total bytes read, time) for each read before the shutdown or close
         world.sockets[self.fd] = self
 
     # ---- called by the library ----
@@ -188,7 +188,7 @@ class Socket:
     # ---- the network ----
 
     def lose(self) -> None:
-        """Drop all messages from now on, also those on their way. Neither end is told, ever."""
+        """Silently drop all messages from now on, including those in flight."""
         self.is_lost = True
 
     def stall(self) -> None:

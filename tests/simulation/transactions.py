@@ -1,15 +1,16 @@
 """Scenario: several clients run transactions on one server that fails.
 
-Each sale takes one from a stock, adds one to a number, and adds its own name to a record. It is a ``with``
-block, an ``update``, or a plain block that uses the application's own client. A supplier adds to the stock
-without the lock, and makes offers that expire. At each event:
+Each sale decrements a stock, increments a counter (the *number*), and appends its own name to a log (the
+*record*). It is a transaction block, an ``update``, or a plain block that uses the application's own client.
+A supplier adds to the stock without the lock, and makes offers that expire. These invariants are checked at
+each event:
 
--   The record only grows, by names that are not in it yet, and the number is the length of the record. The
-    stock is what was supplied and not sold. An offer that has expired does not come back.
--   A sale that has returned is in the record, behind exactly what it had read. Each other result or
-    exception comes from committed data that is no older than the call.
--   One that was refused is not there, and never comes: its code has raised an exception, the lock was lost,
-    or the server has refused its data. No sale is refused because of the data of another one.
+-   The record is append-only and has no duplicates, and the number equals its length. The stock equals the
+    supplied minus the sold items. An expired offer is never recreated.
+-   A successful sale is in the record, directly after the entries that it had read. Every other result or
+    exception is based on committed data that is no older than the call.
+-   A refused sale never appears in the record. A sale is refused if its code raises an exception, the lock
+    is lost, or the server rejects its data; never because of another sale's data.
 -   ``was_written`` agrees with the record, also after a cancellation.
 -   While a block holds the lock, the application's own client reads the same record as the block.
 
@@ -46,8 +47,8 @@ __all__ = ["simulate_transactions"]
 
 NAME, NUMBER, RECORD, LIST = b"name", b"number", b"record", b"list"
 STOCK, OFFER, ARTICLE, BUYERS = b"stock", b"offer", b"article", b"buyers"
-ORDERS = Field(ARTICLE, b"orders")  # as many as there are buyers
-CLOCK_RATES = (0.9901, 1.0, 1.0099)  # of the server's clock
+ORDERS = Field(ARTICLE, b"orders")  # a counter that must equal the number of buyers
+CLOCK_RATES = (0.9901, 1.0, 1.0099)  # the server's clock speed relative to the clients'
 FINISH_TIMEOUT = 60.0  # seconds: far more than a transaction needs when nothing fails
 FAILING_ACTIONS = ("write to a list", "fail to run", "fail to rehearse")
 ACTION_WEIGHTS = {
@@ -120,7 +121,7 @@ class Ledger(Simulation):
     """The state of one run."""
 
     clients, tasks = (2, 3), (1, 7)  # minimum and maximum; the tasks are per client
-    lost_reply_rate = 0.05  # the share of commits
+    lost_reply_rate = 0.05  # the fraction of commits whose reply is lost
 
     def __init__(self, seed: int, events: int) -> None:
         super().__init__(seed, events)
@@ -133,7 +134,7 @@ class Ledger(Simulation):
         server.keys[LIST] = [b"one"], NEVER_MS
         self.set_normal_latency(server)
         self.stalls_after_commit = False  # whether all clients stall after the next commit
-        self.record = b""  # as it was at the last event
+        self.record = b""  # the record as of the last event
         self.written: set[bytes] = set()
         self.refused: set[bytes] = set()
         self.world.on_event = self.check_invariants
@@ -179,7 +180,7 @@ class Ledger(Simulation):
             raise Violation("an offer has come back, and does not expire")
 
     def check_view(self, name: bytes, before: View, view: View, wrote: bool) -> None:
-        """A caller that began at ``before`` has got a result or an exception that builds on ``view``."""
+        """Check that the ``view`` that a sale has read is committed data, and no older than ``before``."""
         self.seen["grants"] += 1
         self.digest.update(b"%d %b\n" % (self.world.now, name))
         expected = view.record + b" " + name if wrote else view.record
@@ -348,7 +349,9 @@ class Ledger(Simulation):
         await self.finish(clients)
 
     async def find_lost_connections(self, client: int) -> None:
-        """After a silent loss, calls may fail until a second after the client's first timeout."""
+        """Make a call that detects silently dropped connections. Further calls may fail for a second after
+        its timeout, so wait that long.
+        """
         if self.seen["silent loss"]:
             try:
                 await self.lock(client).locked()

@@ -33,7 +33,7 @@ from .world import MS, Server, Violation
 __all__ = ["simulate_turns"]
 
 PORTS_PER_PROCESS = 10  # each process has its own address for each node
-HOLD, ADDED_LATENCY_NS = 0.02, 2 * MS  # a free turn has to outlast a round trip and 2 ms
+HOLD, ADDED_LATENCY_NS = 0.02, 2 * MS  # an unreserved turn must last longer than a round trip plus 2 ms
 MAX_TURNS, MAX_GRANTS = 20, 3000
 IDLE_PERIOD = 10.0  # seconds in which requests are counted
 ENTRY_EXPIRY_NS = 4500 * MS  # until a queue entry has expired and the next waiter has noticed
@@ -45,9 +45,9 @@ class Turns(Simulation):
     Attributes:
         missed_turns: for each process that waits and is awake, how many turns others have had meanwhile.
         lost_clients: the processes that are frozen or killed.
-        fair_from_ns: from when on turns are counted. Faults of nodes and messages may cost the order.
+        fair_from_ns: when turns begin to be counted. Node and message faults may break the queue order.
         max_unused: seconds for which the lock may be unused.
-        free_since_ns: since when it is.
+        free_since_ns: when the lock became free.
     """
 
     def __init__(self, seed: int, events: int) -> None:
@@ -163,7 +163,7 @@ class Turns(Simulation):
             server.pushes = False
 
     def silence(self) -> None:
-        """The connections on which the processes listen stay open, and carry nothing any more."""
+        """Stall the notification connections: they stay open, but deliver no data."""
         self.fair_from_ns = NEVER
         for peer in self.world.sockets.values():
             if peer.tracks:

@@ -19,8 +19,8 @@ __all__ = ["MS", "Server", "Violation", "World", "tokens_in"]
 
 MS: Final = 1_000_000
 _MAX_PUSH_DELAY_NS: Final = 100 * MS  # the longest delay of the notification that a key has expired
-_TICK: Final = 0.1  # seconds by which an idle server ends a blocking command late
-_RECEIPT: Final = b"redisson_unlock_latch:"  # such a key belongs to one release
+_TICK: Final = 0.1  # seconds; an idle server may time out a blocking command this much too late
+_RECEIPT: Final = b"redisson_unlock_latch:"  # key prefix of release receipts, which clients may DEL
 
 
 def _push(*parts: Reply) -> bytes:
@@ -136,7 +136,7 @@ class Server:
         self.on_create: Callable[[Socket], object] = lambda peer: None
         self.on_publish: Callable[..., object] = lambda peer, message, send: send()
         self.on_delete: Callable[[Socket, Any], object] = lambda peer, value: None
-        self._writers: dict[bytes, tuple[Socket, int]] = {}  # by key, with the offset of the reply
+        self._writers: dict[bytes, tuple[Socket, int]] = {}  # key -> (its writer, the offset of the reply)
         self._scripts: dict[bytes, bytes] = {}
         self._backlog: deque[tuple[Socket, bytes, int]] = deque()  # received, and not yet executed
         self._held: deque[Callable[[], object]] = deque()  # messages that the network holds back

@@ -31,7 +31,7 @@ class Zones(Simulation):
         server.crash(loses_data=True)
         await asyncio.sleep(1)
         server.start()
-        await asyncio.sleep(1)  # the longest reconnect backoff is shorter
+        await asyncio.sleep(1)  # longer than any reconnect backoff, so all clients can reconnect
 
     async def run(self) -> None:
         await self._scenario(self)

@@ -75,6 +75,7 @@ def main(network):
     print(json.dumps(counts))
 
 
-redbolt._sql.row._SWEEP_EVERY = 1 << 63  # the clock must not move during a statement
+# Disable sweeps, since the clock must not jump while a background statement runs.
+redbolt._sql.row._SWEEP_EVERY = 1 << 63
 with Network() as shared:
     main(shared)

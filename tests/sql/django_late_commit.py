@@ -1,4 +1,4 @@
-"""Two buyers in the example under ATOMIC_REQUESTS: the second comes before the first has committed."""
+"""Runs two buyers of the Django example under ATOMIC_REQUESTS. The second starts before the first commits."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
 from unittest.mock import patch

@@ -65,7 +65,7 @@ def switched_database():
             assert (held_lock_names("shop"), held_lock_names("test_shop")) == ([b"former"], [b"module"])
             assert lock._lock_identity == ReentrantLock(connection, "module")._lock_identity
 
-        # A renewal of the former lease reconnects like this.
+        # A lease from before the switch must reconnect to the old database for its renewals.
         with closing(former._address.connect()) as again:
             assert again.run("SELECT name FROM redbolt_locks", {}, now_ns() + TIMEOUT * 10**9) == [
                 (b"former",)
@@ -85,7 +85,8 @@ def role_and_signal():
 
     admin("CREATE SCHEMA signalled AUTHORIZATION shop")
     try:
-        set_up(assume_role="shop", pool=True)  # without psycopg_pool, any use of the pool fails
+        # Locks must bypass Django's pool. Any use of the pool fails, since psycopg_pool is not installed.
+        set_up(assume_role="shop", pool=True)
         connection_created.connect(choose_schema)
         with pickle.loads(pickle.dumps(Lock(connection, "job", blocking_timeout=TIMEOUT))):
             tables = admin("SELECT schemaname, tableowner FROM pg_tables WHERE tablename = 'redbolt_locks'")

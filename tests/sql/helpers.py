@@ -45,7 +45,10 @@ def execute_on_connect(engine, *statements):
 
 
 class ForeignConnection:
-    """A connection of a driver other than PyMySQL. It checks no certificate, so that the lock has to."""
+    """Imitates a connection of a driver other than PyMySQL.
+
+    It ignores the TLS options, so only the lock's own certificate check can reject a server.
+    """
 
     def __init__(self, passwd=None, db=None, ssl=None, ssl_mode=None, **arguments):
         self._inner = pymysql.connect(**{"password": passwd, "database": db, **arguments})

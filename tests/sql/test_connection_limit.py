@@ -24,7 +24,7 @@ def small_server(request):
 
 @pytest.fixture(params=["server", "user"])
 def database(request, small_server):
-    """A server on which either its own limit or that of the user is reached first."""
+    """A server whose lowest connection limit is either the global limit or the per-user limit."""
     clause = "CONNECTION LIMIT" if small_server.kind == "postgresql" else "WITH MAX_USER_CONNECTIONS"
     small_server.admin(f"ALTER USER shop {clause} {3 if request.param == 'user' else 100}")
     yield small_server
@@ -34,7 +34,7 @@ def database(request, small_server):
 
 @contextmanager
 def exhaust_connections(database):
-    """Take all connections that are left."""
+    """Open connections until the server refuses one, and keep them open during the block."""
     with ExitStack() as others:
         with suppress(psycopg.OperationalError, pymysql.OperationalError):
             while True:

@@ -1,4 +1,4 @@
-"""A real standby of PostgreSQL, before and after it is promoted."""
+"""Locks on a real PostgreSQL standby, before and after its promotion."""
 
 import asyncio
 from types import SimpleNamespace
@@ -104,7 +104,7 @@ def test_exit_raises_if_the_promoted_standby_never_received_the_lease(standby, c
     def fail_over(names):
         standby.take_over()
         for name in names:
-            # Another URL, so the holders keep their dead connections.
+            # A different URL gets its own connection, so the holders' dead connections are not replaced.
             contender = Lock(standby.url, name, TTL)
             assert contender.acquire(blocking_timeout=10)
             if contenders_stay:

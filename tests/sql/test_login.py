@@ -1,4 +1,4 @@
-"""Locks log in as the application does, and show no password."""
+"""Locks log in with the application's settings, and never reveal the password."""
 
 import asyncio
 import logging
@@ -35,9 +35,7 @@ def full_error_text(error):
 
 @pytest.fixture
 def set_visitor_password(database):
-    """Create the user ``set_visitor_password`` with the permissions of ``shop``, and yield a
-    password setter.
-    """
+    """Create the user "visitor" with the permissions of "shop", and yield its password setter."""
     is_mysql = database.kind == "mysql"
     database.admin("CREATE USER visitor" if is_mysql else "CREATE USER visitor IN ROLE shop")
     if is_mysql:
@@ -95,7 +93,8 @@ def test_lock_keeps_using_a_table_that_only_the_login_role_can_access(database, 
     engine = engine_for(url, driver)
     execute_on_connect(engine, "SET ROLE shop")
 
-    with Lock(url, "job", blocking_timeout=TIMEOUT):  # like an older version, which sets no role
+    # Create the table as the login role, like an older redbolt release that sets no role.
+    with Lock(url, "job", blocking_timeout=TIMEOUT):
         assert Lock(engine, "job").locked()
 
 
@@ -121,7 +120,8 @@ def test_async_lock_works_with_an_async_password_callback(database, driver):
     async def main():
         engine = engine_for(database.url_of("shop"), driver, connect_args={"password": fetch_password})
         async with redbolt.asyncio.sql.Lock(engine, "job", blocking_timeout=TIMEOUT) as lock:
-            assert engine.dialect.server_version_info is None  # the application's first connection reads it
+            # The lock leaves the dialect's initialization to the application's first connection.
+            assert engine.dialect.server_version_info is None
             async with engine.begin() as connection:
                 await lock.verify(connection)
         await engine.dispose()

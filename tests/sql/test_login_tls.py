@@ -64,7 +64,10 @@ def test_lock_verifies_certificates_as_strictly_as_its_sqlalchemy_engine(server,
 
 @pytest.mark.parametrize("driver", ["asyncpg"])
 def test_asyncpg_ssl_context_maps_to_the_equivalent_libpq_sslmode(server, driver):
-    """Check the mode directly: the engine logs in first, and its failure would hide an unverified lock."""
+    """Assert on the sslmode, since a rejected login would not prove that the lock verifies certificates.
+
+    The SQLAlchemy engine logs in before the lock does, and would fail first.
+    """
 
     def mode_for(url, **arguments):
         opened = Lock(engine_for(url, driver, connect_args=arguments), "a")._address.connector()
@@ -176,7 +179,7 @@ def test_requiring_tls_fails_on_a_server_without_tls(database):
         ]
     else:
         offers_tls = database.admin("SHOW VARIABLES LIKE 'have_ssl'") != [("have_ssl", "DISABLED")]
-        # MySQL 8 offers TLS by default.
+        # MySQL 8 offers TLS by default. In that case, make the login fail on the untrusted certificate.
         strict = [f"{database.url}?ssl_mode={'VERIFY_CA' if offers_tls else 'REQUIRED'}"]
 
     for given in strict:

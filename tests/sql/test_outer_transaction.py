@@ -1,4 +1,4 @@
-"""A transaction that outlasts the lock that it has verified, as in a TestCase or under ATOMIC_REQUESTS.
+"""Transactions that call `verify` and stay open after the release, as under Django's ATOMIC_REQUESTS.
 
 Until it ends, such a transaction *pins* the lock: it holds a row lock on the lock's row.
 """
@@ -73,7 +73,7 @@ def test_reacquired_lock_stays_held_after_the_transaction_ends(database, connect
     sell(database, connection)
     with Lock(database.url, "chair", blocking_timeout=10) as lock:
         connection.rollback()
-        # Time enough for a late release of the first hold.
+        # Wait long enough to notice if the deferred release of the first acquisition frees the lock.
         assert not can_contender_acquire(database, wait=0.3)
         assert lock.owned()
     assert can_contender_acquire(database)
@@ -94,7 +94,7 @@ def test_verifying_caller_reacquires_ahead_of_a_waiter_in_its_process(database, 
 def test_open_transaction_of_another_caller_blocks_the_acquire(database, connection):
     sell(database, connection)
     connection.commit()
-    connection.cursor().execute("SELECT 1")  # a later transaction
+    connection.cursor().execute("SELECT 1")  # starts a new transaction, which has verified nothing
     with closing(database.connect()) as other, ThreadPoolExecutor(1) as pool:
         pool.submit(sell, database, other).result()
         assert not Lock(database.url, "chair").acquire(blocking_timeout=0.1)
@@ -104,7 +104,7 @@ def test_open_transaction_of_another_caller_blocks_the_acquire(database, connect
 @pytest.mark.optional
 @pytest.mark.gate
 def test_verify_on_a_since_closed_connection_does_not_allow_reentry(database, connection):
-    """A contender briefly locks the row in each attempt. That must not look like the caller's own pin."""
+    """A contender's attempt briefly locks the row. The caller must not mistake that for its own row lock."""
     with closing(database.connect()) as closed:
         fence = sell(database, closed)
         closed.commit()

@@ -1,4 +1,4 @@
-"""Locks assume no setting of their server, and grant nothing that a failover would lose."""
+"""Locks work with non-default server settings, and grant no lease that a failover would lose."""
 
 import logging
 import socket
@@ -89,7 +89,7 @@ def test_a_primary_that_became_read_only_grants_and_renews_nothing(database):
             assert is_refused("known")
             assert is_refused("new")
 
-            # Skip the read-only check, so that only the statement can refuse.
+            # Skip the client's read-only check, to test the check inside the SQL statement.
             connection._checked_ns = now_ns() + TIMEOUT * 10**9
             [(row_id, token)] = database.admin("SELECT id, token FROM redbolt_locks WHERE name = 'held'")
             values = {"id": row_id, "token": token, "length": 10**9}
@@ -140,7 +140,8 @@ def test_a_cancelled_wait_for_the_standby_grants_no_lease():
         granted = pool.submit(attempt)
         eventually(cancel, TIMEOUT, "the attempt has ended")
         assert not granted.result()
-        assert primary.admin("SELECT count(*) FROM redbolt_locks") == [(1,)]  # it was committed locally
+        # The attempt failed although the primary has committed its row.
+        assert primary.admin("SELECT count(*) FROM redbolt_locks") == [(1,)]
 
 
 @pytest.mark.gate

@@ -132,7 +132,9 @@ def test_a_read_only_server_is_refused(database):
         return
     database.admin("SET GLOBAL read_only = 1")
     try:
-        for url in (database.url, database.url_of("root")):  # an open connection; a user who may still write
+        # The first URL reuses an open connection. The second logs in as root, who may write despite
+        # read_only.
+        for url in (database.url, database.url_of("root")):
             with pytest.raises(SetupError, match="standby"):
                 Lock(url, "job").acquire()
     finally:
@@ -167,7 +169,7 @@ def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
 def test_a_renewal_that_is_due_does_not_race_the_release(database):
     with Lock(database.url, "job") as lock:
         lease = lock._last_grant()
-    lease.due_ns = 0  # the renewal thread sees this if it listed the lease before the release
+    lease.due_ns = 0  # Simulate a renewal thread that selected the lease for renewal just before the release.
     database.admin("UPDATE redbolt_locks SET token = %s", lease.token)
     lease.renew_or_remove()
     assert database.admin("SELECT token FROM redbolt_locks") == [(lease.token,)]

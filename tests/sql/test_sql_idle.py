@@ -1,4 +1,4 @@
-"""An idle connection saves the next lock a login, makes no call fail, and blocks no maintenance."""
+"""Idle connections are reused, but never make a call fail or block database maintenance."""
 
 import json
 import subprocess
@@ -87,7 +87,8 @@ def test_call_connection_is_checked_once_after_the_renewal_connection_is_reset(d
 
 def test_no_statement_is_sent_on_a_connection_that_the_server_closed(database, clock, monkeypatch):
     lock = idle_lock(database.url)
-    monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)  # leaves no time for a second try
+    # With this backoff, a call times out unless its first try succeeds.
+    monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)
     for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
         database.end_sessions()
         eventually(lambda: not database.sessions(), 20)

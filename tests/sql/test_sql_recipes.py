@@ -41,7 +41,8 @@ def run_concurrent_buyers(database, alias, buyers):
             str(buyers),
         ]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False)
-    assert (done.returncode, done.stderr) == (0, "")  # so no transaction warning was logged either
+    # The empty stderr also shows that no transaction warning was logged.
+    assert (done.returncode, done.stderr) == (0, "")
     return json.loads(done.stdout)
 
 

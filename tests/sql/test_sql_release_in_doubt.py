@@ -43,7 +43,7 @@ def test_release_with_a_lost_reply_is_unconfirmed_if_somebody_acquired_since(dat
 
 @pytest.mark.gate
 def test_release_that_is_cancelled_twice_is_completed_by_its_worker_thread(database, monkeypatch):
-    """A second release in the background would make the worker's release report a lost lock."""
+    """Cancellation must not start a second release, or the worker thread would report a lost lock."""
     began, may_go_on, grants = threading.Event(), threading.Event(), []
     release = RowGrant.release
 

@@ -1,4 +1,4 @@
-"""A process that cannot open connections uses its working one, and closes those that others may need."""
+"""When connections are scarce, a process shares its working connection and closes spare connections."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""No statement outlives its caller in the server, and a dropped connection fails no call."""
+"""A statement is cancelled on the server when its caller gives up. Calls survive dropped connections."""
 
 import asyncio
 import signal
@@ -35,7 +35,7 @@ def stall(database):
 
 
 def active_sessions(database):
-    """The sessions of locks that are executing a statement."""
+    """Return the IDs of the lock user's sessions that are executing a statement."""
     if database.kind == "mysql":
         return database.admin(
             "SELECT id FROM information_schema.processlist WHERE user = 'shop' AND info > ''"
@@ -158,7 +158,7 @@ def test_call_succeeds_if_an_idle_connection_was_silently_dropped(database, prox
     if call == "acquire":
         lock.release()
 
-    for link in list(proxy._links):  # new connections work
+    for link in list(proxy._links):  # break only the existing connections
         link.drops_replies = True
     clock(1)
     with timing_check(LockError):

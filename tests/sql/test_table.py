@@ -1,4 +1,4 @@
-"""Which table the locks use, and the warnings about whatever could give a lock two holders."""
+"""The choice of the lock table, and warnings about setups that could give a lock two holders."""
 
 import asyncio
 import json
@@ -57,7 +57,8 @@ def make_schema(database):
         database.admin(f"DROP SCHEMA {schema}" + ("" if database.kind == "mysql" else " CASCADE"))
     if schemas and database.kind == "mysql":
         database.admin("REVOKE ALL ON *.* FROM shop")
-        database.admin("GRANT ALL ON shop.* TO shop")  # MySQL has revoked that too
+        # On MySQL, the REVOKE also removes the user's original grant.
+        database.admin("GRANT ALL ON shop.* TO shop")
 
 
 def warnings(caplog):

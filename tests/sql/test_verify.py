@@ -101,7 +101,8 @@ def test_verify_rejects_a_pool_but_accepts_its_connections(database):
                 await lock.verify(pool)
             async with pool.acquire() as connection, connection.transaction():
                 await lock.verify(connection)
-        async with lock:  # the connection is back in its pool
+        # Acquiring again works after the connection that called verify() has returned to its pool.
+        async with lock:
             assert lock.held
 
     asyncio.run(main())
@@ -128,7 +129,7 @@ def test_verify_under_snapshot_isolation_tolerates_a_renewal_but_not_a_takeover(
         with closing(database.connect()) as connection, closing(connection.cursor()) as cursor:
             assert lock.acquire()
             cursor.execute("SELECT * FROM redbolt_locks")
-            database.admin("UPDATE redbolt_locks SET expires = expires + 1")  # as a renewal does
+            database.admin("UPDATE redbolt_locks SET expires = expires + 1")  # simulates a renewal
             lock.verify(connection)
             cursor.execute("SELECT @@innodb_snapshot_isolation")
             assert cursor.fetchone() == (1,)

@@ -7,7 +7,7 @@ import pytest
 def new_stock(actors, valkey, request):
     """Return a factory of stocks for threads or tasks: ``new_stock(url, **options)``.
 
-    Its server is `valkey` by default, or `node` in a test that has the `server_clock`.
+    The default server is the `valkey` fixture, or `node` if the test uses the `server_clock` fixture.
     """
     has_clock = "server_clock" in request.fixturenames
     default = request.getfixturevalue("server_clock") if has_clock else valkey

@@ -83,7 +83,7 @@ def test_no_call_shortens_the_time_for_which_an_order_is_kept(new_stock, valkey,
     shop.add({"chair": 9})
     for id in "other", "order":
         shop.reserve({"chair": 2}, id=id)
-    webhook.take({"chair": 1})  # the later calls of this stock take the fast path
+    webhook.take({"chair": 1})  # a warm-up, so that later calls take the fast path
     if then == "refund":
         shop.confirm("order")
 

@@ -17,7 +17,7 @@ ANN_WITH_LIMIT = {"customer": "ann", "limit": 3}
 
 @pytest.fixture
 def stock(new_stock):
-    """Ten chairs and ten lamps."""
+    """A stock with ten chairs and ten lamps."""
     stock = new_stock()
     stock.add({"chair": 10, "lamp": 10})
     return stock

@@ -37,7 +37,7 @@ FAULTS = {
 
 
 class ScriptProxy(FaultProxy):
-    """A proxy with faults that concern whole scripts.
+    """A fault proxy that can also withhold a script call, replace its reply, or shut down after it.
 
     Attributes:
         withholds_next: store the next script in ``withheld`` instead of sending it, and reset its connection.
@@ -107,7 +107,7 @@ def override_config(node, name, value, default=0):
 @pytest.mark.slow
 @each_api
 def test_write_is_applied_once_if_its_reply_is_lost(new_stock, actors, proxy, valkey):
-    # Threads and tasks share the code that classifies faults.
+    # One fault is enough for tasks, since they classify faults with the same code as threads.
     faults = FAULTS if actors.api == "threads" else {"reset": FAULTS["reset"]}
     for name, (call, expected_result) in WRITE_CALLS.items():
         expected = contents_after(valkey, call)

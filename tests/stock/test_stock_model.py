@@ -61,7 +61,10 @@ def assert_log_matches_counts(node, articles):
 
 
 def assert_no_holds_remain(stock, node, articles):
-    """All reservations must have ended. Each change deletes a few of their holds."""
+    """Assert that the entries of ended reservations get deleted. Each write call deletes a few.
+
+    No reservation may still be open.
+    """
     for _ in range(10):
         stock.add(dict.fromkeys(articles, 1))
     assert not raw(node, "EXISTS", HOLDS_KEY)
@@ -116,8 +119,9 @@ class ModelChecker:
                 self.call("order", {"id": id})
 
     def _adopt_end(self, id, ttl):
-        """Copy the stock's expiry time: while the clock is behind, a TTL may start at any time
-        already seen.
+        """Copy a reservation's expiry time from the stock to the model.
+
+        After the clock was set back, the TTL may start anywhere between now and the latest time seen.
         """
         ends = (self._stock.order(id).until - EPOCH) // MILLISECOND
         assert self._clock.ms <= ends - 1000 * ttl <= self._latest_ms
@@ -159,7 +163,10 @@ def test_each_engine_matches_the_model_for_threads_and_tasks(new_stock, server_c
 
 
 def shelf_after(shelf, name, arguments, before, after):
-    """Return the physical counts after a call with a new id. ``before`` and ``after`` are its order."""
+    """Return the physical counts after a call, given the call's order ``before`` and ``after`` it.
+
+    The call must not be a retry.
+    """
     shelf = shelf.copy()
     if name == "set":
         return Counter({**shelf, **arguments["counts"]})
@@ -176,7 +183,7 @@ def shelf_after(shelf, name, arguments, before, after):
 
 @pytest.mark.slow
 def test_clock_jumps_neither_lose_nor_duplicate_items(server_clock, node, rng, options):
-    """Which reservations have expired then depends on what the stock has seen. The sums must hold anyway."""
+    """Only the totals are checked, since clock jumps make it unpredictable which reservations expire."""
     stock = redbolt.Stock(node.url, node_timeout=5, **options)
     calls = RandomCalls(rng, stock.order)
     shelf = Counter()
@@ -250,7 +257,8 @@ def test_a_change_reports_what_is_available_after_it(new_stock):
 def test_confirm_succeeds_until_the_last_millisecond_of_the_ttl(server_clock, node, options):
     stock = redbolt.Stock(node.url, **options)
     stock.add({"chair": 3})
-    stock.reserve({"chair": 1}, id="later")  # an item's last reservation never takes the fast path
+    # An extra reservation is needed, since confirming an item's last reservation skips the fast path.
+    stock.reserve({"chair": 1}, id="later")
     for id in "ab":
         stock.reserve({"chair": 1}, id=id, ttl=1)
     server_clock.ms += 999

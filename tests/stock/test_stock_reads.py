@@ -1,4 +1,4 @@
-"""`order`, `counts` and `reservations`."""
+"""The read methods of `Stock`: `order`, `counts` and `reservations`."""
 
 import pickle
 import uuid
@@ -17,7 +17,7 @@ pytestmark = each_api
 
 @pytest.fixture
 def stock(new_stock):
-    """A thousand chairs and ten lamps."""
+    """A stock with a thousand chairs and ten lamps."""
     stock = new_stock()
     stock.add({"chair": 1000, "lamp": 10})
     return stock
@@ -29,7 +29,7 @@ def server_time(server):
 
 
 def page_sizes(monitor):
-    """How many keys each script has read, without the scripts that have read none."""
+    """Return the number of GET commands in each script call, omitting calls that have none."""
     scripts = " ".join(arguments[0] for arguments in monitor.seen()).split("EVAL")
     return [script.count(".GET") for script in scripts if ".GET" in script]
 
@@ -105,7 +105,7 @@ def test_counts_separates_available_from_reserved(stock):
 @pytest.mark.parametrize(("size", "requests"), [(1000, 1), (2001, 3)])
 def test_counts_takes_one_request_per_thousand_items(stock, valkey, size, requests):
     raw(valkey, "MSET", *[word for number in range(size) for word in (f"stock:{number}", number)])
-    stock.counts(["chair"])  # the first request is sent again, since the server lacks its script
+    stock.counts(["chair"])  # load the script, so that no counted request is sent twice
 
     with Monitor(valkey) as monitor:
         assert stock.counts(range(size)) == {number: (number, 0) for number in range(size)}

@@ -91,7 +91,7 @@ def test_a_change_that_no_replica_confirms_is_made_once(new_stock, servers, repl
         populate(new_stock(primary.url, prefix=prefix))
         stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=0.001)
         with pytest.raises(OutOfStock):
-            stock.take({"table": 1})  # the next sale takes the fast path
+            stock.take({"table": 1})  # a warm-up, so that the next sale takes the fast path
 
         with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it"):
             call(stock)
@@ -146,7 +146,7 @@ def test_stock_and_limiter_work_in_a_cluster(new_stock, actors, cluster):
 
 @pytest.mark.slow
 def test_writes_are_refused_while_the_slot_migrates(new_stock, engine_kind, cluster, monkeypatch):
-    """A script would stop halfway, at a key that it has emptied and writes again."""
+    """During a migration, a script would fail halfway if it emptied a key and then wrote to it again."""
     tag = f"moving {engine_kind}"
     prefixes = {name: new_prefix(tag) for name in WRITE_CALLS}
     stocks = {name: new_stock(cluster.url, prefix=prefix) for name, prefix in prefixes.items()}

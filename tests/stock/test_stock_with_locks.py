@@ -80,7 +80,7 @@ CHANGES_OF_CHAIRS = {
     "refund": (lambda stock: stock.refund("sold", {"chair": 1}, id="return"), {"chair": 6}, 6),
     "set": (lambda stock: stock.set({"chair": 20}, id="recount"), {"chair": 18}, 18),
 }
-"""A call, its result, and how many chairs it leaves if the holder of the lock has sold one before."""
+"""Each entry: a call, its result, and the chairs left if the lock holder sells one chair first."""
 
 
 @each_api
@@ -155,7 +155,7 @@ def test_counts_stay_exact_with_concurrent_lock_based_code(new_stock, client, ki
 
 @pytest.mark.parametrize("cart", [{"chair": 1}, {"chair": 1, "lamp": 1}], ids=len)
 def test_stock_call_does_not_wait_for_locks_held_by_another_stock_call(new_stock, valkey, cart):
-    """Otherwise, after one call had to wait, all later calls would be serialized by the lock."""
+    """If stock calls waited for each other's locks, a single wait would serialize all later calls."""
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
     with redbolt.MultiLock(*stock._article_locks([f"lock:{article}" for article in cart])):
         assert raw(valkey, "EXISTS", "lock:chair")

@@ -10,7 +10,7 @@ from redbolt._stock import profile
 from tests.support.clients import raw
 
 LARGE_CART = {f"seat {number:02}": 1 for number in range(60)}
-"""A cart whose reply is too long to fit into a vote."""
+"""A cart whose script reply exceeds the size that the engine stores for one node's reply."""
 LARGE_SUPPLY = dict.fromkeys(LARGE_CART, 1000)
 ORDER_IDS = "open", "other", "ann's", "sold", "new"
 
@@ -100,7 +100,10 @@ def contents_after(node, call, has_log=False):
 
 @pytest.fixture
 def fast_path_calls(monkeypatch):
-    """Let only a stock's first sale inspect it, so later calls take the fast path even on a slow machine."""
+    """Disable the periodic check for abandoned reservations, except in a stock's first sale.
+
+    Later calls then take the fast path even on a slow machine.
+    """
     inspected = []
     note_nothing_abandoned = profile.StockProfile.note_nothing_abandoned
 
@@ -111,6 +114,7 @@ def fast_path_calls(monkeypatch):
     monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", record_inspection)
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 3600 * 10**9)
     yield
-    for stock_profile in inspected:  # equal stocks of later tests share these profiles
+    # Reset the cached profiles, which later tests reuse for stocks with the same options.
+    for stock_profile in inspected:
         stock_profile.inspect_ns = 0
         stock_profile.uses_fast_path = False

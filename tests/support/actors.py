@@ -67,7 +67,7 @@ class Actor:
         return outcome
 
     def do(self, call: Callable[[], Any]) -> Any:
-        """The result of a call."""
+        """Run a call in this actor, and return its result."""
         return self.start(call).result(60 * SLACK)
 
 
@@ -126,7 +126,7 @@ class Actors:
     def _start_loop(self) -> LoopThread:
         loop = new_loop(self._loop_kind)
         loop.set_debug(True)
-        loop.slow_callback_duration = 3600.0  # the machine may be slow
+        loop.slow_callback_duration = 3600.0  # no slow-callback warnings on a slow machine
         thread = LoopThread(loop)
         self._owners.callback(thread.close)
         self._owners.callback(lambda: thread.do(assert_idle()))
@@ -142,7 +142,7 @@ class Actors:
         )
 
     def latch(self, lock_type: str = "CountDownLatch") -> Any:
-        """A latch, or a plain semaphore: these have no lease."""
+        """Create a `CountDownLatch` or a `PlainSemaphore`. Unlike locks, they take no timeout argument."""
         module: Any = redbolt if self.api == "threads" else redbolt.asyncio
         return getattr(module, lock_type)(self.server.url, "name", engine=self.engine_kind, node_timeout=2)
 

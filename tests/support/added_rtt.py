@@ -38,8 +38,8 @@ class DistantServers(ExitStack):
         return [self._url("redis", self._proxy(node, round_trip, tls), tls, "/1") for node in nodes]
 
     def sentinel(self, round_trip, tls):
-        """The sentinel announces the primary's proxy. It cannot authenticate there, but its
-        ``down-after-milliseconds`` is too long for that to matter.
+        """Start a primary and a sentinel that announces the primary's proxy. The sentinel cannot authenticate
+        to the primary, but its ``down-after-milliseconds`` is too long for that to matter.
         """
         [node] = self.enter_context(LocalNodes(1, password="secret"))
         primary = self._proxy(node, round_trip, tls)

@@ -18,7 +18,7 @@ _TIMEOUT = 60.0 * SLACK
 
 
 class LoopThread:
-    """An event loop that runs in its own thread; by default a new one of asyncio."""
+    """Runs an event loop in its own thread. The default is a new asyncio loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._loop = loop or asyncio.new_event_loop()

@@ -12,7 +12,7 @@ def _send(limiter, demand, *arguments):
 
 
 def book_ahead(limiter, demand, timeout=None, *, process=b"one", waited=0):
-    """Return the script's reply. In ``demand``, the empty name holds the weight. Times are in seconds."""
+    """Book a time slot, and return the script's reply. ``demand[""]`` is the weight. Times are in seconds."""
     timeout_us = b"1e99" if timeout is None else b"%d" % (timeout * 1e6)
     claim = claim_key(limiter._lock._server_key)
     return _send(limiter, demand, b"wait", timeout_us, b"%d" % (waited * 1e6), process, claim)

@@ -40,7 +40,7 @@ class CeleryWorker:
         self.kill()
 
     def run(self, statement: str) -> None:
-        """Run a statement such as ``report.delay()`` in another process, with the names of the module."""
+        """Run a statement such as ``report.delay()`` in another process, after ``from tasks import *``."""
         command = [sys.executable, "-c", f"from tasks import *\n{statement}"]
         subprocess.run(command, cwd=self._folder, check=True, timeout=60 * SLACK)
 

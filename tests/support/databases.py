@@ -45,7 +45,7 @@ class Server:
 
     def __init__(self):
         self.port, self.process = free_port(), None
-        # Root's TMPDIR may be private.
+        # Root's TMPDIR may be inaccessible to the unprivileged user that runs the server.
         self._folder = tempfile.TemporaryDirectory(dir="/tmp" if AS_USER else None)
         self.home = Path(self._folder.name)
         if AS_USER:
@@ -186,7 +186,7 @@ class PgBouncer(Server):
     kind, crash_signal = "postgresql", signal.SIGKILL
 
     def __init__(self, server, databases="[databases]\nshop = host=db\n", mode="transaction"):
-        """In the section ``databases``, ``host=db`` stands for the server."""
+        """``databases`` is PgBouncer's config section; ``host=db`` is replaced by the server's address."""
         super().__init__()
         self._mode = mode
         self._databases = databases.replace("host=db", f"host=127.0.0.1 port={server.port}")

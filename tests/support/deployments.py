@@ -78,9 +78,9 @@ class Outcome(NamedTuple):
 
     granted: bool
     took: float
-    """Seconds."""
+    """The duration of the acquire, in seconds."""
     at: float
-    """The time at which it ended, by ``time.monotonic()``."""
+    """When the acquire ended, by ``time.monotonic()``."""
 
 
 def release_with_retry(lock: Lock | ReentrantLock) -> None:
@@ -119,7 +119,9 @@ def command_calls(server: HasAddress, *names: str) -> int:
 
 
 def ttl_queries(server: HasAddress) -> int:
-    """Count the PTTL commands that track a key, without those of the queue script, which also runs TIME."""
+    """Count the PTTL commands of key trackers. The queue script also runs PTTL, but together with TIME, so
+    the TIME calls are subtracted.
+    """
     stats = raw(server, "INFO", "commandstats")
     queries, joins = (int(stats.get(f"cmdstat_{name}", {"calls": 0})["calls"]) for name in ("pttl", "time"))
     return queries - joins
@@ -187,7 +189,7 @@ class Deployment:
         return getattr(classes, self.lock_type)(self.urls[0], name, timeout, **options)
 
     def ttl_query_count(self) -> int:
-        """The number of TTL queries on the server that has received most of them."""
+        """The highest number of TTL queries that any one server has received."""
         return max(map(ttl_queries, self.servers))
 
     def waiter(self, lock: Lock | ReentrantLock | None = None, **arguments: Any) -> InBackground[Outcome]:
@@ -201,7 +203,7 @@ class Deployment:
     # ---- the other client's side ----
 
     def take(self, ttl_ms: int | None = 20_000, name: str = NAME, token: str = FOREIGN_TOKEN) -> None:
-        """Acquire the lock in one step, even if it is held."""
+        """Atomically make the other client the holder, overwriting any current holder."""
         expiry = () if ttl_ms is None else ("PX", ttl_ms)
         self.writes += 1
         if self.lock_type != "ReentrantLock":
@@ -250,7 +252,7 @@ class ProxiedDeployment(Deployment):
             proxy.reset_connections()
 
     def hold(self, direction: Direction = "both") -> None:
-        """Hold all data."""
+        """Make the proxies buffer all data instead of forwarding it."""
         for proxy in self.proxies:
             proxy.hold(direction)
 
@@ -317,7 +319,7 @@ def is_tracking(argv: Argv) -> bool:
 
 
 SERVER_LIMITATIONS: dict[str, tuple[Callable[[Argv], bytes | Step | None], bool]] = {
-    # the replies to the handshake, and whether clients can subscribe to channels with RESP3
+    # Each value is (the handshake handler, whether clients can subscribe to channels with RESP3).
     "no HELLO": (lambda argv: unknown_command(argv) if argv[0] == b"HELLO" else handshake(argv), False),
     "no RESP3": (
         lambda argv: error("NOPROTO no") if argv[0] == b"HELLO" else handshake(argv),

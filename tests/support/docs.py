@@ -152,7 +152,7 @@ def _main() -> None:
                 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
                 os.dup2(output.fileno(), 1)
                 os.dup2(output.fileno(), 2)
-                if "patch_all" in line:  # it must be called before the modules above are imported
+                if "patch_all" in line:  # gevent must patch before any import, so start a new Python
                     os.execv(sys.executable, [*sys.orig_argv, line])
                 return _run(Block(*block), urls)
             code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])

@@ -343,7 +343,7 @@ class LoopClient:
         limit: float = REQUEST_TIMEOUT,
         **options: Any,
     ) -> LoopRequest:
-        """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
+        """Send one request for ``command``; ``quorum`` and ``limit`` work as in `attempt`."""
         votes = self.engine.votes()
         future = self.connections.request(
             votes, command, key, args, self._quorum_or_majority(quorum), scaled_ns(limit), **options
@@ -374,7 +374,7 @@ class LoopClient:
 
 
 def close_client_and_engine(client: LoopClient) -> None:
-    """Close all connections, so that the scripts of the nodes end."""
+    """Close all connections, so that the scripted nodes can finish their scripts."""
     client.close()
     client.engine.close()
 

@@ -51,7 +51,7 @@ class FaultyNode:
 
     server: LocalNode | None
     url: str
-    reachable = True  # whether its server runs commands while it fails
+    reachable = True  # whether the server still executes commands during the fault
 
     def __init__(self, server: LocalNode) -> None: ...
 

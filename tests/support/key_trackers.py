@@ -21,7 +21,7 @@ from .timing_checks import timing_check
 
 SECOND_NS = 1_000_000_000
 TOLERANCE = 0.15 * SLACK
-LONG_TIMEOUT_NS = round(2 * SLACK * SECOND_NS)  # for requests that are answered: long enough never to matter
+LONG_TIMEOUT_NS = round(2 * SLACK * SECOND_NS)  # for requests that must not time out
 SHORT_TIMEOUT_NS = round(0.05 * SLACK * SECOND_NS)
 TOPIC = b"channel"
 
@@ -86,7 +86,7 @@ def attempt_on_nodes(
     extra: tuple[bytes, ...] = (),
     nodes: int = -1,
 ) -> Votes:
-    """Make one attempt, on the nodes of the mask."""
+    """Make one acquire attempt on the nodes in the bit mask ``nodes``."""
     votes = engine.votes()
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     drift = drift_ns(lease_ms, 0.01)

@@ -17,7 +17,7 @@ from .requests import KEY, REQUEST_TIMEOUT, TOKEN, attempt
 from .timing_checks import timing_check
 
 LEASE = 30.0  # seconds: so long that a renewal is due only if a test moves the clock
-RENEWAL_DUE = 11.0  # seconds after which the renewal of such a lease is due
+RENEWAL_DUE = 11.0  # seconds after which a lease of length `LEASE` is due for renewal
 
 
 class RenewedLease:
@@ -81,7 +81,7 @@ def acquire_and_renew(
     with timing_check():
         assert votes.verdict == GRANTED, votes.outcomes()
     if await_replies:
-        # Else a test that moves the clock would make nodes unresponsive.
+        # If the test moves the clock while a reply is pending, that node counts as unresponsive.
         wait_for_replies(engine, votes.token)
     wake_event = engine.wake_event()
     lease_ms = round(lease * 1000)
@@ -105,7 +105,8 @@ def acquire_and_renew(
 
 def wait_for_watchdog(engine: Engine) -> None:
     """Wait until the watchdog has done all renewals that are due."""
-    # The marker is due immediately. The watchdog handles what is due earlier first.
+    # Renewals run in deadline order. This marker lease is due now, so it is renewed after all others that are
+    # due.
     marker = acquire_and_renew(engine, b"marker:%d" % _clock.now_ns(), None, age=LEASE / 3)
     marker.renewed(1)
     marker.renewal.stop()

@@ -1,4 +1,4 @@
-"""Short uses of a lock, after which the caller does not hold it."""
+"""Helpers that use a lock briefly and leave it released."""
 
 import re
 

@@ -72,4 +72,4 @@ class StallMonitor:
         """
         stalled = sum(max(0.0, min(end, last.at) - max(start, first.at)) for start, end in self._spans)
         queued = last.queued - first.queued
-        return last.at - first.at - max(stalled, queued)  # both may have seen the same stall
+        return last.at - first.at - max(stalled, queued)  # no sum: both may measure the same stall

@@ -15,7 +15,7 @@ class ManyTasks:
         self.threads = max(self.threads, len(set(threading.enumerate()) - self._before))
 
     async def gather(self, calls):
-        """The results of the calls. The first error is raised."""
+        """Like `asyncio.gather`, but samples the thread count while the calls run."""
         gathered = asyncio.gather(*calls)
         while not gathered.done():
             self.count()

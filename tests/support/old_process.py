@@ -1,4 +1,4 @@
-"""A process of an earlier release, whose objects a test uses as if they were its own.
+"""Runs an earlier release in another process, and gives the test proxies for its objects.
 
 with OldProcess("0.1.0-4") as old:
     stock = old.create("redbolt.Stock", url)

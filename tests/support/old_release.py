@@ -49,7 +49,7 @@ def source(release=RELEASES[0]):
         try:
             Path(scratch, "src").rename(folder)
         except OSError:
-            if not folder.exists():  # otherwise another test process was faster
+            if not folder.exists():  # if it exists, another test process extracted it first
                 raise
     return folder
 

@@ -22,7 +22,7 @@ class CallResult(NamedTuple):
 
     result: Any
     at: float
-    """The time at which it ended, by ``time.monotonic()``."""
+    """When the call ended, by ``time.monotonic()``."""
 
 
 class ThreadOwner:

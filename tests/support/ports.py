@@ -1,4 +1,6 @@
-"""Ports that are used again only much later, so that a pending undo never reaches the next server."""
+"""Allocates ports and reuses them only much later, so that a pending undo never reaches a later test's
+server.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
 _WORKER_PORTS = range(2_000 + _WORKER, 20_000, _WORKERS)
 
 ports = iter(random.sample(_WORKER_PORTS, len(_WORKER_PORTS)) * 10)
-"""Ports below those that the system assigns and those of LocalNodes; another process may still use one."""
+"""Ports below the ephemeral range and the range of LocalNodes. Another process may be using some of them."""
 
 
 def free_port() -> int:

@@ -72,8 +72,8 @@ class FaultProxy:
         self._thread = threading.Thread(target=self._run, name=f"fault proxy {self.port}", daemon=True)
         self._thread.start()
 
-    # Faults. They last until ``clear_faults()``, for open and new connections. A fault of a reply happens
-    # once.
+    # Each fault below affects open and new connections until ``clear_faults()``. Reply faults affect only one
+    # reply.
 
     def delay(self, up: float = 0.0, down: float = 0.0) -> None:
         """Delay all bytes by this many seconds in each direction; their order does not change."""
@@ -219,7 +219,8 @@ class FaultProxy:
         try:
             while self._running:
                 for key, _ in self._selector.select(self._idle_time()):
-                    if self._selector.get_map().get(key.fd) == key:  # a callback before it may have closed it
+                    # Skip sockets closed by earlier callbacks.
+                    if self._selector.get_map().get(key.fd) == key:
                         key.data()
                 for link in list(self._links):
                     self._forward(link, link.up)

@@ -33,7 +33,9 @@ class Flow:
 
 @dataclass
 class ReplyFault:
-    """A fault for the next reply (to ``command``, if given): ``keep`` bytes are forwarded, then ``then``."""
+    """A fault for the next reply (to ``command``, if given): only ``keep`` bytes are forwarded, and ``then``
+    says what happens to the connection.
+    """
 
     command: str | None
     keep: int

@@ -18,7 +18,7 @@ __all__ = ["JavaLock", "JavaPeer", "JavaRedisson", "built", "missing"]
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests/long/interop/redisson"
 OLDEST_JAVA = 17
-FAST_START_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # these halve a short run
+FAST_START_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # halves the time of a short Java run
 
 
 def missing() -> str | None:
@@ -124,7 +124,7 @@ class JavaLock:
         return self._client.start(f"lock.{op}", thread=self._thread, **self._identity, **args)
 
     def _call_as_owner(self, op: str, **args: Any) -> Any:
-        """Run an operation in the thread of the lock, after all that it has started."""
+        """Run an operation in the lock's Java thread, after that thread's earlier operations."""
         return self._start(op, **args).result()
 
     def _call_in_other_thread(self, op: str) -> Any:
@@ -172,7 +172,7 @@ class JavaLock:
         return bool(self._call_in_other_thread("is_locked"))
 
     def has_sleeper(self) -> bool:
-        """Whether a thread of the process waits for the message that some lock is free."""
+        """Whether any Java thread is waiting for an unlock message."""
         return bool(self._call_in_other_thread("has_sleeper"))
 
     def ttl_ms(self) -> int:

@@ -13,7 +13,7 @@ _WRITES = (b"SET", b"DELIFEQ", b"DELEX", b"EVALSHA")
 
 
 class RefusingProxy(Middlebox):
-    """Also simulates the server's replicas by choosing the reply to WAIT.
+    """Refuses one write on demand, and simulates replicas by choosing the reply to WAIT.
 
     Attributes:
         confirming: how many replicas confirm a write.

@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 KEY = b"name"
 TOKEN = b"token"
-WARM_UP_KEY = b"warm-up"  # a ScriptedNode answers its commands, and neither records nor shows them
-REQUEST_TIMEOUT = 2.0  # seconds; for requests that get replies, so long that it never matters
+WARM_UP_KEY = b"warm-up"  # a ScriptedNode answers commands on this key outside its script, unrecorded
+REQUEST_TIMEOUT = 2.0  # seconds; for requests that must not time out
 
 Reply = bytes | Step | Callable[[Argv], bytes | Step | None] | None
 
@@ -64,7 +64,7 @@ def send_request(
     quorum: int | None = None,
     limit: float = REQUEST_TIMEOUT,
 ) -> Votes:
-    """Send one request for ``command``; ``quorum`` and ``limit`` are those of `attempt`."""
+    """Send one request for ``command``; ``quorum`` and ``limit`` work as in `attempt`."""
     votes = engine.votes()
     needed = len(engine.nodes) // 2 + 1 if quorum is None else quorum
     engine.request(votes, command, key, args, needed, int(limit * SLACK * 1e9))
@@ -72,7 +72,7 @@ def send_request(
 
 
 def warmed_up(engine: Engine, *commands: Command) -> Engine:
-    """Return the engine, which now sends these commands in their best variants."""
+    """Make the engine detect which variant of each command the servers support, and return it."""
     for command in commands:
         if len(command.variants) > 1:
             arguments = [b"1"] * (command.argument_count - 1)

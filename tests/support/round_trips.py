@@ -36,7 +36,7 @@ _UNANSWERED_TICKS = 200  # some data has no reply, such as the end of a TLS hand
 
 @dataclass
 class Count:
-    """The result of `Network.counting`. ``sent`` has the start of each request, with its round trip."""
+    """The result of `Network.counting`. ``sent`` lists each request as (round trip number, first bytes)."""
 
     round_trips: int = 0
     sent: list[tuple[int, bytes]] = field(default_factory=list)
@@ -144,7 +144,7 @@ class Network(ExitStack):
             client.close()
             return
 
-        # A greeting of the server, as MySQL sends, answers the last packet of the TCP handshake.
+        # A server greeting, such as MySQL's, arrives one round trip after the connection is established.
         connection = _Connection(client, server, established=self._now + 1, due=self._now + 2)
         self._connections.append(connection)
         for end, read in (client, self._read_request), (server, self._read_reply):

@@ -72,7 +72,7 @@ class Peer:
         """Reset the connection."""
         self._is_ending = True
         reset_on_close(self._socket)
-        self._shutdown(socket.SHUT_RD)  # wakes its thread; only that thread may close the socket
+        self._shutdown(socket.SHUT_RD)  # wakes the connection's thread, which closes the socket
 
     def _shutdown(self, how: int) -> None:
         try:
@@ -195,7 +195,7 @@ class ScriptedNode:
         self._acceptor.join()
         self._listener.close()
         for peer in self.peers:
-            peer.hang_up()  # wakes its thread
+            peer.hang_up()  # wakes the connection's thread
         for thread in self._threads:
             thread.join(10)
             assert not thread.is_alive(), f"{thread.name} does not end: is an answer function still waiting?"

@@ -53,7 +53,7 @@ def _stalls(request: pytest.FixtureRequest) -> Iterator[None]:
             with open(log.name) as lock_file:
                 fcntl.flock(lock_file, fcntl.LOCK_EX)
                 pause(node)
-                fcntl.flock(lock_file, fcntl.LOCK_UN)  # a forked child may keep the file open
+                fcntl.flock(lock_file, fcntl.LOCK_UN)  # closing is not enough if a child inherits it
 
         patch.setattr(LocalNode, "pause", pause_between_stalls)
         request.config.stash[_LOG] = log

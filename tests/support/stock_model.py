@@ -11,7 +11,7 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND = timedelta(milliseconds=1)
 
 NAMES = ["a", "a:", "1:a", "a@", "é\0", '"', "\\", '\\"', '":1,"', "a/b", "\n", "\1", "~", "7", "\U0001f6cb"]
-"""Names that could be confused in a key, a member, a record or JSON."""
+"""Names with separators and escapes that could be misparsed in a key, a set member, a record or JSON."""
 
 
 @dataclass
@@ -20,7 +20,7 @@ class Entry:
 
     call: tuple  # the call that created the entry, to recognize a retry
     result: dict
-    state: str  # an order's state; "other": a delivery, recount or refund; "barred": only cancelled
+    state: str  # an order's state; "other": not an order; "barred": an ID cancelled before its first use
     cart: dict | None = None
     customer: str | None = None
     limit: int | None = None

@@ -1,7 +1,7 @@
 """A pytest plugin for failures that the machine may cause: a timeout, or a step of the wall clock.
 
-With ``--long`` or ``--retry-timeouts``, these are retried once. Any other failure is final, in every test: a
-rare race fails just once too. ``--failures FILE`` lists both kinds for `make test-long`.
+With ``--long`` or ``--retry-timeouts``, a test with such a failure is retried once. Other failures are never
+retried, because a retry would hide a rare race. ``--failures FILE`` lists both kinds for `make test-long`.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ TIMEOUT_ERRORS = (
 )
 ASSERTION_ERRORS = (AssertionError, pytest.fail.Exception)
 
-ERRORS = pytest.StashKey[list[BaseException]]()  # of the set-up, the call and the teardown of an attempt
+ERRORS = pytest.StashKey[list[BaseException]]()  # the errors from a test's set-up, call and teardown
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -58,13 +58,13 @@ def _machine_lock(item: pytest.Item, mode: int) -> Iterator[None]:
         return
     folder = Path(item.config.option.basetemp).parent  # common to the workers of a run
     with (folder / "machine").open("w") as machine:
-        with (folder / "turnstile").open("w") as turnstile:  # so that shared users cannot overtake
+        with (folder / "turnstile").open("w") as turnstile:  # keeps LOCK_SH from starving LOCK_EX
             fcntl.flock(turnstile, fcntl.LOCK_EX)
             fcntl.flock(machine, mode)
         try:
             yield
         finally:
-            fcntl.flock(machine, fcntl.LOCK_UN)  # a forked child may keep the file open
+            fcntl.flock(machine, fcntl.LOCK_UN)  # closing is not enough if a child inherits the file
 
 
 def _exception_chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -120,7 +120,7 @@ def _attempt(item: pytest.Item, nextitem: pytest.Item | None) -> tuple[list[pyte
     reports = runtestprotocol(item, nextitem=nextitem, log=False)
     clock_step = _wall_clock_offset() - before
     is_timing_failure = _is_timing_failure(item, clock_step)
-    del item.stash[ERRORS]  # their frames would keep the test's connections open
+    del item.stash[ERRORS]  # the tracebacks would keep the test's connections open
 
     for report in reports:
         report.is_timing_failure = is_timing_failure

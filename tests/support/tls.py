@@ -47,7 +47,7 @@ class Certificate:
         folder: the folder for the files.
         name: the name of the files, without extension. Default "server".
         valid_for: the names and addresses for which the certificate is valid. Default: localhost.
-        expired: whether its time is over. Default False: it is valid for two days.
+        expired: whether the certificate has expired. Default False: it is valid for two days.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class TlsProxy:
             readable, _, _ = select.select([client, server], [], [], 0.2)
             if client in readable:
                 data = client.recv(65536)
-                if not data:  # the client may still read: as Redis does, reply to earlier commands
+                if not data:  # the client may have half-closed: forward the remaining replies, like Redis
                     server.shutdown(socket.SHUT_WR)
                     while data := server.recv(65536):
                         client.sendall(data)

@@ -15,9 +15,9 @@ class WithTls:
     """The user ``shop`` needs TLS, and the user ``known`` a certificate as well.
 
     Attributes:
-        certificate: the server's, which is its own authority.
-        client: the one for ``known``.
-        foreign: one that has nothing to do with the server.
+        certificate: the server's self-signed certificate.
+        client: the client certificate of the user ``known``.
+        foreign: a certificate that is unrelated to the server.
     """
 
     def make_certificates(self):

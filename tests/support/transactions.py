@@ -1,4 +1,4 @@
-"""Transactions of threads and of tasks, used by the same test."""
+"""Helpers that let one test run transactions through both the thread API and the asyncio API."""
 
 from __future__ import annotations
 
@@ -137,7 +137,7 @@ def in_thread_or_task(test: Callable[..., Coroutine[Any, Any, None]]) -> Callabl
 class TransactionQueue:
     """Transactions that wait behind a first one, in threads or in tasks of one event loop.
 
-    Each is a function of the transaction; its attribute ``keys`` are the keys that it reads.
+    Each block is a function that takes the transaction. Its attribute ``keys`` lists the keys to read.
     """
 
     def __init__(self, data: GuardedData) -> None:
@@ -231,7 +231,7 @@ def as_acl_user(data, *rules):
 
 
 def run_commit_script(server, changes, number=1, seen=None, edit=lambda text: text):
-    """Run the script of a commit for the holder "token", perhaps with an edited text. Returns its reply."""
+    """Run the commit script for the holder "token", and return its reply. ``edit`` may modify the Lua."""
     changes.preconditions = {(item, value, False): None for item, value in (seen or {}).items()}
     script = Script(changes, number, (b"receipt",), (b"token", b"", b"", b""), pack_arguments)
     _, keys, packed = script.arguments

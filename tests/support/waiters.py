@@ -130,7 +130,7 @@ def token_on(server: HasAddress, name: str = NAME) -> bytes | None:
     """The token that a key holds, plain or reentrant; None if there is no such key."""
     kind = raw(server, "TYPE", name)
     if kind == b"hash":
-        token: bytes | None = next(iter(raw(server, "HGETALL", name)), None)  # may be deleted by now
+        token: bytes | None = next(iter(raw(server, "HGETALL", name)), None)  # None if just deleted
         return token
     value: bytes | None = raw(server, "GET", name)
     return value
@@ -243,7 +243,7 @@ class Holder:
         assert self.lock.acquire(blocking=False)
         assert self.lock.lease is not None
         self.lease = self.lock.lease
-        self.token = self.lease.value  # if `token` is read, the next holder gets another token
+        self.token = self.lease.value  # reading `lease.token` would force a new token for the next holder
         self._held.set()
         self._may_release.wait()
         self.lock.release()

@@ -23,7 +23,7 @@ __all__ = ["ZooKeepers", "missing", "require", "start_server"]
 JAR = Path("/usr/share/java/zookeeper.jar")
 TICK_MS = 200
 LONGEST_MS = round(20 * TICK_MS * SLACK)  # the maximum session timeout
-"""A session timeout is between 2 and 20 ticks."""
+"""By default, ZooKeeper grants session timeouts of 2 to 20 ticks."""
 
 
 def missing() -> str | None:
@@ -55,7 +55,7 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
         "-XX:TieredStopAtLevel=1",
         "-XX:-UsePerfData",
         "-Dzookeeper.forceSync=no",
-        "-Dznode.container.checkIntervalMs=3600000",  # no folder vanishes while a test reads it
+        "-Dznode.container.checkIntervalMs=3600000",  # keeps empty container znodes for tests to read
         "-Dzookeeper.preAllocSize=1024",
         "-Dzookeeper.admin.enableServer=false",
     ]

@@ -51,7 +51,7 @@ async def test_a_key_that_expires_is_a_conflict_only_if_it_would_become_permanen
             async with data.block(item, lock=data.lock(timeout=300)) as tx:
                 tx[item]
                 clock(3)
-                data.ask("PEXPIREAT", "key", 1)  # the same time passes on the server
+                data.ask("PEXPIREAT", "key", 1)  # expire the key, since the server's clock has not moved
                 write(tx)
         except TransactionConflict:
             assert not is_written, name

@@ -46,7 +46,7 @@ PROXY_TIMEOUT, NO_REPLY = "-ERR Connection timed out", "-no answer within 300 ms
         ([OOM, OOM], False),
         ([NOPERM, NOPERM], False),
         ([OOM] * 3, False),  # several callers of a batch have sent the commit concurrently
-        (["-@user_script: 69: " + OOM] * 2, False),  # Redis 5 and 6
+        (["-@user_script: 69: " + OOM] * 2, False),  # the error format of Redis 5 and 6
         (["-@user_script: 72: The user executing the script can't run this command"] * 2, False),
         ([NO_REPLY, OOM], None),
         ([PROXY_TIMEOUT, NOPERM, NOPERM], None),
@@ -65,8 +65,9 @@ def test_lost_status_leaves_the_outcome_unknown_after_the_receipt_expired():
 
 
 def decide(replies, age_ns=0):
-    """Return whether the commit was written, or None. A reply is a status, or a fault if it starts
-    with "-".
+    """Return whether the replies show that the commit was written, or None if that is unknown.
+
+    A reply that starts with "-" is a fault. Any other reply is a status from the commit script.
     """
     copies = [
         SimpleNamespace(
@@ -162,7 +163,7 @@ def test_commit_succeeds_if_the_hand_off_fails_after_the_write(data):
 @pytest.mark.parametrize("api", ["threads"])
 @pytest.mark.parametrize("has_lease", [False, True])
 def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, has_lease):
-    """The commit waits in the proxy, while the watchdog's connection is served."""
+    """The proxy delays the commit until the watchdog has connected to renew the lease."""
     losses = []
     lock = data.lock(
         timeout=None, node_timeout=25, on_lost=(lambda *loss: losses.append(loss)) if has_lease else None
@@ -188,7 +189,7 @@ def test_the_lease_is_renewed_until_the_commit_is_written(data, proxy, clock, ha
 
 @pytest.mark.parametrize("api", ["threads"])
 def test_a_renewal_that_follows_the_commit_reports_no_loss(data, proxy, clock):
-    """The commit has deleted the token, and its reply is still missing."""
+    """The renewal runs after the commit has deleted the token, but before the commit's reply arrives."""
     leases, losses = [], []
     lock = data.lock(timeout=None, node_timeout=25, on_lost=lambda *loss: losses.append(loss))
 

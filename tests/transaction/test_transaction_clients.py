@@ -11,7 +11,7 @@ from tests.support.transactions import in_thread_or_task
 
 
 class TenantClient(redis.Redis):
-    """Puts the name of a tenant before the key of each command."""
+    """A client that prefixes the key of each command with its tenant's name."""
 
     tenant = "shop:"
 
@@ -118,7 +118,8 @@ async def test_the_keys_of_commands_are_checked_against_the_encoding(data):
 
 
 def test_key_must_include_the_suffix_that_the_client_adds():
-    forms = [KeyForm(before=b"shop:", after=b":v2")]  # only a cluster client with a suffix gets a lock
+    # Test the check directly, since locks accept a key suffix only from a cluster client.
+    forms = [KeyForm(before=b"shop:", after=b":v2")]
     check_data_key(forms, "shop:stock:v2")
     with pytest.raises(ValueError, match=r"'shop:' before and ':v2' after .* server: 'shop:stock:v2'"):
         check_data_key(forms, "shop:stock")

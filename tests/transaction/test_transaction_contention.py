@@ -236,7 +236,7 @@ def test_one_request_commits_hands_off_and_reads(queue: TransactionQueue) -> Non
     assert raw(server, "GET", "number") == b"11"
     assert len(tokens) == 10
     assert command_calls(server, "DEL") == 11  # one for each commit
-    # No waiter polls. After a second of waiting, a process checks once what kind of key it waits for.
+    # No waiter polls. The one permitted GETRANGE checks the key's type after a second of waiting.
     assert command_calls(server, "GETRANGE") <= 1
     assert command_calls(server, "HEXISTS") == (0 if queue.data.lock_type == "Lock" else 11)
     assert queue.data.is_free()

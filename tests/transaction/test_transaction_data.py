@@ -129,7 +129,7 @@ async def test_del_removes_a_key_unless_it_is_assigned_again(data: GuardedData) 
 
 @in_thread_or_task
 async def test_assignment_after_del_discards_the_old_type_and_ttl(data: GuardedData) -> None:
-    """The delete counts, although an assignment follows: the type and the time to live are gone."""
+    """Unlike a plain assignment, ``del`` followed by an assignment creates a new key."""
     data.ask("SET", "text", "before", "EX", 100)
     data.ask("RPUSH", "list", 1)
     async with data.block("text") as tx:

@@ -147,7 +147,7 @@ def run_too_many_commands(tx: Any) -> None:
 @pytest.mark.slow
 @in_thread_or_task
 async def test_size_limits_for_reads_and_writes_are_enforced(data: GuardedData) -> None:
-    """Data up to the limits is read and written. Beyond the limits, nothing is."""
+    """Data within the size limits is read and written. Exceeding a limit raises and writes nothing."""
     keys = [f"{i:0>150}" for i in range(1000)]
     lock = data.lock()
     for value in ("x" * 50, "y" * 50):
@@ -161,7 +161,7 @@ async def test_size_limits_for_reads_and_writes_are_enforced(data: GuardedData) 
     async with data.block("big", lock=lock) as tx:
         assert len(tx["big"]) == MAX_BYTES - 3
         for _ in range(3):
-            tx["big"] = "y" * (MAX_BYTES - 3)  # repeated assignments count once
+            tx["big"] = "y" * (MAX_BYTES - 3)  # only a key's last assignment counts towards the limit
     assert data.ask("GETRANGE", "big", 0, 0) == b"y"
 
     cases: list[Callable[[Any], None]] = [write_too_many_bytes, write_too_many_keys, run_too_many_commands]
@@ -181,7 +181,7 @@ async def test_size_limits_for_reads_and_writes_are_enforced(data: GuardedData) 
             async with data.block(names, lock=lock):
                 raise AssertionError("the block does not begin")
         assert data.is_free()
-    async with data.block() as tx:  # as many commands as fit
+    async with data.block() as tx:  # a long list of commands that is still within the limit
         for _ in range(3_500):
             tx.run("RPUSH", "list", "x")
     assert tx.results[-1] == 3_500

@@ -33,7 +33,7 @@ NODE_TIMEOUT = 0.15 * SLACK
 async def test_commit_is_applied_once_if_its_reply_is_lost(
     data: GuardedData, proxy: FaultProxy, then: Any
 ) -> None:
-    """The server has written. The commit is sent again, and is not executed again."""
+    """The client resends a commit that the server has already applied, and gets the original result."""
     lock = data.lock(node_timeout=NODE_TIMEOUT)
     async with data.block("key", lock=lock) as tx:  # loads the script
         tx["key"] = 0

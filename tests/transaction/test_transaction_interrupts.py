@@ -68,8 +68,9 @@ def interrupt_points(call: Callable[[], object], engine_samples: int = 40) -> li
 
 
 def sample_points(points: list[Instruction]) -> list[Instruction]:
-    """Return at most `MAX_SAMPLES` random points, since each takes milliseconds, plus those after
-    the commit.
+    """Return up to `MAX_SAMPLES` random interrupt points, plus the last few, which follow the commit.
+
+    Testing all points would be slow, since each takes milliseconds.
     """
     others = points[:-TAIL_LENGTH]
     return random.sample(others, min(MAX_SAMPLES, len(others))) + points[-TAIL_LENGTH:]

@@ -112,7 +112,7 @@ async def test_a_lost_lock_writes_nothing(data: GuardedData) -> None:
 def test_waiters_proceed_when_the_holders_lease_expires(
     data: GuardedData, clock: Callable[[float], None]
 ) -> None:
-    """The block that overran its lease writes nothing, although it is still the first in its process."""
+    """The block whose lease has expired writes nothing, although it started before the waiters' blocks."""
     queue = TransactionQueue(data)
 
     def add(tx: Any) -> None:
@@ -175,7 +175,7 @@ def test_waiter_acquires_anew_if_the_holders_lease_is_lost(
 ) -> None:
     """The third block begins when the loss of the second one is known, and acquires the lock anew."""
     threads = GuardedData("threads", data.engine_kind, data.server, data.lock_type)
-    # The node timeout exceeds the clock's jumps.
+    # The node timeout is longer than the clock jumps, so that they time out no request.
     locks = [threads.lock(timeout=None, node_timeout=2 * RENEWAL_DUE) for _ in range(3)]
     inside, go = threading.Event(), threading.Event()
 

@@ -85,7 +85,7 @@ class Model:
         self.lock = Lock(server.url, NAME, engine=engine_kind, node_timeout=NODE_TIMEOUT)
 
     def compare(self, setup, commands, items, form="update"):
-        """Returns whether the transaction was written."""
+        """Assert that the transaction matches direct execution or writes nothing. Return whether it wrote."""
         for database in (self.real, self.direct):
             for command in [("DEL", *KEYS), *setup]:
                 database.execute(*command)
@@ -138,7 +138,7 @@ def has_error(replies):
 
 
 def random_case(rng):
-    """The commands that create the data, those of the transaction, and what it reads."""
+    """Return random setup commands, transaction commands, and the items that the transaction reads."""
 
     def fill_template(pattern, key):
         return [

@@ -1,4 +1,4 @@
-"""Transactions whose data replicas have to confirm."""
+"""Transactions that wait until replicas have confirmed their writes."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_failed_function_keeps_its_own_error_in_an_unconfirmed_batch(
 async def test_retried_commit_still_requires_replica_confirmation(
     data: GuardedData, replica: LocalNode
 ) -> None:
-    """The commit is sent again on another connection, which has not written the data itself."""
+    """WAIT covers only its own connection's writes, and the retry uses a new connection."""
     with FaultProxy(data.server) as proxy:
         lock = data.lock(replicas=1, url=proxy.url)
         async with data.block(lock=lock) as tx:  # loads the scripts

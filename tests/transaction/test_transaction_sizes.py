@@ -99,7 +99,7 @@ def test_tasks_on_other_locks_do_not_notice_a_huge_value(engine_kind: str, lock_
 def test_burst_of_large_requests_survives_a_blocked_event_loop(
     engine_kind: str, valkey, clock, commits: bool
 ) -> None:
-    """The server cannot go on while the loop neither reads nor writes."""
+    """The blocked loop lets the socket buffers fill up. The delay must not count as a server timeout."""
     data, value = GuardedData("tasks", engine_kind, valkey), "x" * 190_000
     data.limit = 20
     data.ask("SET", "data", value)

@@ -28,7 +28,7 @@ from tests.support.clients import eventually, raw
 from tests.until_commit.settings import django_database
 
 URL = os.environ["SHOP_LOCKS"]
-OFFSETS_NS = itertools.count(101 * 10**9, 101 * 10**9)  # a monotonic clock is never set back
+OFFSETS_NS = itertools.count(101 * 10**9, 101 * 10**9)  # increasing, since the clock must not go back
 settings.configure(
     DATABASES={
         "default": django_database(os.environ["SHOP_DATABASE"]),
@@ -121,7 +121,8 @@ class CommonCases:
         eventually(lambda: not is_locked())
 
     def test_plain_with_block_in_atomic_warns_and_suggests_hold_until_commit(self):
-        threading.current_thread().name = self.id()  # the check runs once for each thread name and line
+        # The check for an open transaction runs once per thread name and call site, so use a new name.
+        threading.current_thread().name = self.id()
         with self.assertLogs("redbolt") as logs, atomic(), redbolt.Lock(URL, "item"):
             pass
         assert "hold_until_commit" in logs.output[0]
@@ -243,7 +244,8 @@ class InProduction(CommonCases, unittest.TestCase):
             pass
 
         def post(view):
-            threading.current_thread().name = view.__name__  # the check runs once for each name and line
+            # The check for an open transaction runs once per thread name and call site, so use a new name.
+            threading.current_thread().name = view.__name__
             with patch.dict(connection.settings_dict, ATOMIC_REQUESTS=True):
                 return BaseHandler().make_view_atomic(view.as_view())(RequestFactory().post("/"))
 

@@ -21,7 +21,7 @@ MEMBERS = {
     "half members": range(1, BUYERS, 2),
     "members": range(BUYERS),
 }
-"""The numbers of the buyers that are members: unlike guests, they query before they lock."""
+"""The indices of the buyers that query before they lock ("members"). The others ("guests") lock first."""
 CARTS = {"one item": ["hot"], "own item first": ["a{}", "hot"], "own item last": ["hot", "z{}"]}
 POOLS = {
     "default pool": {"pool_size": 5, "max_overflow": 10},

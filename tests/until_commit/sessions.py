@@ -69,8 +69,10 @@ class Shop:
 
 
 async def cancel_stuck_close_tasks():
-    """If SQLAlchemy is cancelled while it closes a connection, it stops aiosqlite's thread. Its closing task
-    may then wait for that thread forever, and survive the single cancellation at the loop's shutdown.
+    """Cancel SQLAlchemy's connection-closing tasks repeatedly until they end.
+
+    If SQLAlchemy is cancelled while it closes a connection, it stops aiosqlite's thread. Its closing task may
+    then wait for that thread forever, and survive the single cancellation at the loop's shutdown.
     """
     for task in asyncio.all_tasks():
         if "_terminate_graceful_close" in repr(task.get_coro()):

@@ -22,7 +22,7 @@ from tests.until_commit.settings import sqlalchemy_url
 
 
 class SoftTimeLimitExceededError(Exception):
-    """Like Celery's, which a signal handler raises wherever the task is."""
+    """Imitates Celery's SoftTimeLimitExceeded, which a signal handler can raise at any point of a task."""
 
 
 def patch_driver(shop, method, effect):
@@ -144,7 +144,7 @@ def test_cancelled_commit_gets_two_seconds_to_finish(shop, clock, library, hangs
 
     def slow_commit(connection):
         cancels.pop()()
-        for _ in range(5):  # the cancellation arrives
+        for _ in range(5):  # let the event loop deliver the cancellation
             await_result(asyncio.sleep(0))
         if hangs:
             clock(2)
@@ -171,7 +171,7 @@ def test_event_loop_does_not_spin_while_a_commit_cancelled_by_anyio_finishes(sho
     scopes = []
 
     async def is_loop_idle():
-        for _ in range(20):  # the cancellation arrives
+        for _ in range(20):  # let the event loop deliver the cancellation
             await asyncio.sleep(0)
         ready = []
         for _ in range(20):

@@ -17,14 +17,15 @@ CI_SCENARIOS = [
 
 
 def can_be_served(scenario):
-    """Waiters that have queried can take every connection, and leave none for a holder's second session."""
+    """Return False if waiters can take every connection and leave none for a holder's second session."""
     return not (scenario.has_second_session and len(MEMBERS[scenario.members]) > 1)
 
 
 def check_workload(scenario, api, valkey, tmp_path):
     first, second = Workload(scenario, api, valkey.url, tmp_path / "shop", timeout=10 * SLACK).errors()
     assert second == []
-    # A session with several locks reserves a connection only after some caller has waited while holding one.
+    # In other scenarios the first burst may fail: a session with several locks reserves a connection only
+    # after some caller has waited for a lock while holding a connection.
     if scenario.members == "guests" or scenario.cart == "one item":
         assert first == []
 

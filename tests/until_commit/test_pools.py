@@ -164,7 +164,8 @@ def test_holder_waiting_for_the_pool_yields_even_if_the_pool_looks_free(new_buye
     holding = guest.hold()
     eventually(lambda: pools._state_of(sql_engine.pool).connecting)
 
-    with patch.object(sql_engine.pool, "checkedout", return_value=0):  # as after a cancelled connect
+    # A pool can report a wrong count of checked-out connections after a cancelled connect.
+    with patch.object(sql_engine.pool, "checkedout", return_value=0):
         assert member.hold().result(5).held
     member.end()
     assert holding.result(10).held

@@ -1,4 +1,4 @@
-"""An upgrade is safe: the pickles of earlier releases work, and their processes share our locks."""
+"""Pickles from earlier releases still load, and old and new processes exclude each other."""
 
 import asyncio
 import pickle
@@ -70,7 +70,9 @@ def run(engine_kind, monkeypatch):
 
 @pytest.fixture
 def pairs(release, pickled, valkey):
-    """Yields, for each expression, the object that the release has pickled and one that is created now."""
+    """Return a function that yields two objects per expression: the old release's pickle, and a new
+    object.
+    """
 
     def load(expressions):
         for expression in pickles.supported_by_release(release, expressions):
@@ -145,7 +147,8 @@ def test_an_old_process_can_resume_a_lock(release, engine_kind, valkey):
     assert not raw(valkey, "EXISTS", "name")
 
 
-@pytest.mark.timing  # older releases pickle a RedLock with a fixed node timeout of 50 ms
+# A stall can exceed the fixed 50 ms node timeout of a RedLock that an older release has pickled.
+@pytest.mark.timing
 def test_pickled_locks_keep_their_settings_and_exclude_new_ones(run, pairs):
     for old, new in pairs(pickles.LOCKS):
         assert settings(old) == settings(new)

@@ -32,7 +32,10 @@ and its constructor, since only an object that a lock has created can be entered
 
 
 def recorded(section):
-    """Each distinct entry of a section, as the first release that recorded it and the entry's name."""
+    """Return (release, name) for each distinct entry in a section of the API records.
+
+    An entry that is the same in several releases is listed only for the first of them.
+    """
     first = {}
     for release, record in RELEASES.items():
         for name, entry in record.get(section, {}).items():
@@ -155,7 +158,7 @@ def test_every_released_name_can_still_be_imported(release, module):
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.slow
 def test_import_still_loads_the_same_submodules(release):
-    """`import redbolt` is enough for `redbolt.errors.LockError`."""
+    """For example, `redbolt.errors.LockError` must still work after a plain `import redbolt`."""
     then = RELEASES[release]["imported with"]
     now = describe.imported_with(*then)
     assert_compatible(

@@ -297,7 +297,7 @@ def old(factories):
 
 @pytest.fixture
 def new(factories):
-    """The same stock in this release."""
+    """A stock of the current code that shares its data with the `old` fixture."""
     return factories[1]("Stock")
 
 
@@ -425,7 +425,7 @@ def test_stock_pickled_by_the_other_version_keeps_its_settings(
         remote_factory = process.create(
             "functools.partial", redbolt.Stock, valkey.url, node_timeout=10, **options
         )
-        stock = remote_factory.__call__()  # the result travels as a pickle
+        stock = remote_factory.__call__()  # the old process returns the stock as a pickle
 
     stock.add({"chair": 3})
     assert stock.reserve({"chair": 1}, id="order", **ANN_WITH_LIMIT) == {"chair": 2}
@@ -460,7 +460,7 @@ def test_old_and_new_limiters_share_one_window(factory_pair):
 def test_limiter_waits_for_the_bookings_of_the_other_version(factory_pair):
     one, other = (make("RateLimiter", "sms", (1, 0.05)) for make in factory_pair)
 
-    began = time.time()  # bookings use the server's wall clock
+    began = time.time()  # the limiter uses the server's wall clock, so measure wall time too
     for limiter in (one, other, one, other, one):
         assert limiter.acquire()
     assert time.time() - began >= 0.199

@@ -21,12 +21,12 @@ LONG_TIMEOUTS = {
     "redbolt._waiting.pipelined_acquire._ALLOWANCE_NS": 60 * 10**9,
     "redbolt._waiting.pipelined_acquire._POP_SECONDS": b"60",
 }
-"""Keep the lock on its contended path, and the waiter blocked until its wake-up key is signalled."""
+"""Patches that keep the lock on its contended fast path, and the waiter blocked until it is woken."""
 OLD_LONG_TIMEOUTS = {
     path.replace("contended_fast_path", "hot_turn").replace("pipelined_acquire", "doors"): value
     for path, value in LONG_TIMEOUTS.items()
 }
-"""The same, with the module names of releases up to 0.7.0."""
+"""`LONG_TIMEOUTS` with the module names of releases up to 0.7.0."""
 
 DUMP_SCRIPT = """
 import pickle, sys
@@ -71,7 +71,7 @@ def acquire_behind_holders(front, lock, *, pipelined, turns_left=10):
 
 
 def check_wakes_on_both_keys(front, lock):
-    for _ in range(2):  # only a lock that has already queued pipelines its acquire
+    for _ in range(2):  # a warm-up, since a lock pipelines its acquire only after it has had to queue
         acquire_behind_holders(front, lock, pipelined=False)
     for turns_left in (10, 11):
         acquire_behind_holders(front, lock, pipelined=True, turns_left=turns_left)

@@ -1,4 +1,4 @@
-"""Unavailable nodes get few connects: from one process, from many, and after an hour."""
+"""Reconnects to an unavailable node are rate-limited, and the node is used again soon after it recovers."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class LoadGenerator:
 
     @contextlib.contextmanager
     def paused(self):
-        """No request is in flight during this block."""
+        """Pause all threads between cycles, so that no request is in flight during the block."""
         with contextlib.ExitStack() as stack:
             for mutex in self._in_cycle:
                 stack.enter_context(mutex)
@@ -89,7 +89,7 @@ class LoadGenerator:
 def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
     engine_kind: str, api: str, valkeys: LocalNodes, count: int
 ) -> None:
-    """This holds for any number of threads, and although each connect succeeds at first."""
+    """The limit covers all threads together, and applies even if each connect is accepted and then reset."""
     urls = [server.url for server in valkeys][:count]
     with FaultProxy(valkeys[0]) as proxy, LoadGenerator([proxy.url, *urls[1:]], engine_kind, api) as load:
         valkeys[0].kill()  # from here on the proxy accepts connections, and resets them
@@ -116,7 +116,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", [["native"], ["pure"], ["native", "pure"]], ids=["native", "pure", "both"])
 def test_all_locks_of_a_process_share_one_reconnect_rate_limit(valkeys: LocalNodes, kinds: list[str]) -> None:
-    """This includes locks on one node and on five, on another database of the node, and of both engines."""
+    """The limit is shared by single-node and quorum locks, by different databases, and by both engines."""
     urls = [server.url for server in valkeys]
     with FaultProxy(valkeys[0]) as proxy, contextlib.ExitStack() as stack:
         for engine_kind in kinds:
@@ -139,7 +139,7 @@ def test_all_locks_of_a_process_share_one_reconnect_rate_limit(valkeys: LocalNod
 
 
 def test_unresponsive_node_is_probed_by_one_connect_at_a_time(engine_kind: str, valkeys: LocalNodes) -> None:
-    """All connections end, and new ones get no reply. The threads do not each try to connect."""
+    """After all connections are reset and new ones hang, the threads must not each open their own."""
     with FaultProxy(valkeys[0]) as proxy, LoadGenerator([proxy.url], engine_kind, "threads") as load:
         with load.paused():  # a reply that is read after the reset would mark the node as available
             before = len(proxy.accepted)
@@ -158,8 +158,8 @@ def test_unresponsive_node_is_probed_by_one_connect_at_a_time(engine_kind: str, 
 def test_killed_connections_fail_only_the_requests_in_flight(
     engine_kind: str, api: str, valkeys: LocalNodes
 ) -> None:
-    """One connect shows that the server is available, and only requests in progress fail meanwhile. The
-    server only counts as unavailable if a new connection is killed, too, before it was used.
+    """A successful reconnect keeps the server marked as available. A few rounds may fail, because killing a
+    new connection before its first use does mark the server as unavailable.
     """
     clean_rounds = 0
     with LoadGenerator([valkeys[0].url], engine_kind, api) as load:
@@ -191,7 +191,7 @@ def test_fifty_processes_do_not_flood_a_restarting_node(engine_kind: str, valkey
             try:
                 eventually(lambda: proxy.open_connections >= count, 90)
                 assert len(proxy.accepted) - before - outage_connects <= 3 * count
-            finally:  # a connection is also missing if its process has failed, and this tells why
+            finally:  # if the wait fails because a process crashed, `finish` shows its error
                 send_line(process)
                 results = json.loads(finish(process, 60))
     assert min(cycles for cycles, _ in results) > 3
@@ -234,7 +234,7 @@ def test_a_node_that_returns_after_an_hour_is_used_at_once_without_stale_undos(
         return command_calls(valkeys[0], "SET") > before
 
     eventually(is_node_used)
-    recent = 6  # attempts since the clock has moved may need an undo; the twenty before must get none
+    recent = 6  # undos allowed for attempts after the clock jump; the 20 earlier attempts get none
     assert command_calls(valkeys[0], "DELIFEQ", "EVAL") <= command_calls(valkeys[0], "SET") + recent
 
 
@@ -254,7 +254,7 @@ def test_descriptor_exhaustion_fails_only_new_connections(engine_kind: str, valk
 def test_dns_failure_or_port_exhaustion_does_not_affect_working_connections(
     engine_kind: str, scenario: str
 ) -> None:
-    """Host names that the name server does not resolve in time, and no free local port."""
+    """In a network namespace, DNS lookups time out ("names") or local ports run out ("ports")."""
     with program("network_namespace", scenario, engine_kind=engine_kind) as process:
         output, errors = process.communicate(timeout=60 * SLACK)
         if process.returncode == 77:

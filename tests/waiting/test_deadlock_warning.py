@@ -18,7 +18,7 @@ pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 
 @pytest.fixture
 def warnings_of_wait(actors, clock, monkeypatch, caplog):
-    """Let callers wait for a lock, in order, for over 30 s. Return the warnings about an opposite order."""
+    """Return a function that makes callers wait 30 simulated seconds, and returns the deadlock warnings."""
     due = {}
     poll = DeadlockCheck.poll
 
@@ -37,7 +37,7 @@ def warnings_of_wait(actors, clock, monkeypatch, caplog):
         eventually(lambda: set(due.values()) == {NEVER})
 
         holder.do(blocker.release)
-        for wait in as_completed(waits, 20):  # after the clock's jump, an event loop may count as stalled
+        for wait in as_completed(waits, 20):  # any order: the clock jump can make a loop look stalled
             assert wait.result()
             callers[waits.index(wait)].do(wanted.release)
         return [message for message in caplog.messages if "opposite order" in message]
@@ -61,7 +61,7 @@ def test_deadlock_warning_is_logged_for_a_holder_queued_behind_other_waiters(
     messages = warnings_of_wait(account, account, actors.new(), caller)
     caller.do(held.release)
 
-    assert len(messages) == (kind != "Semaphore")  # a permit usually just limits concurrency
+    assert len(messages) == (kind != "Semaphore")  # holding a semaphore permit causes no warning
     assert all("'other account'" in text and "'item'" in text and "may" in text for text in messages)
 
 

@@ -1,4 +1,4 @@
-"""A lease expires between its grant and the next step of its task."""
+"""Acquires whose lease expires after the grant, but before the caller resumes."""
 
 import asyncio
 
@@ -23,7 +23,7 @@ def run(scenario):
 
 
 async def hand_off_to(lock, call):
-    """Start a task, and hand it the lock. It has not run again when this returns."""
+    """Start ``call`` in a task, hand the lock off to it, and return the task before it resumes."""
     async with lock:
         task = asyncio.create_task(call)
         while not lock._wait_queue.waiters:
@@ -105,7 +105,7 @@ def test_a_lease_that_expires_during_the_second_request_of_a_fence_is_replaced(
         node_timeout=LONG_NODE_TIMEOUT,
         engine=engine_kind,
     )
-    for number, node in enumerate(nodes):  # counters that differ, and are ahead of the servers' time
+    for number, node in enumerate(nodes):  # unequal counters above the server time force a second request
         raw(node, "SET", lock._lock_spec.fence, 8 * 10**15 + 1000 * number)
     store_fence_on_quorum, numbers = acquire.store_fence_on_quorum, []
 

@@ -35,7 +35,7 @@ def warnings_in(caplog):
 
 @pytest.fixture
 def advance(clock, monkeypatch):
-    """Move the clock by at least some seconds, until a waiter has checked the holders."""
+    """Return a function that advances the clock, and waits until a waiter has run its long-wait check."""
     times = [0]
     check = long_waits.LongWaitMonitor.check
 

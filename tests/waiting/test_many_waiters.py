@@ -29,7 +29,9 @@ def run(main):
 
 @contextmanager
 def count_work(node):
-    """Yields a list that ends up with the Python calls of this thread and the commands of the server."""
+    """Yield a list that, after the block, holds this thread's Python call count and the server's command
+    count.
+    """
     work = [0, -raw(node, "INFO", "stats")["total_commands_processed"]]
 
     def count(frame, event, argument):
@@ -51,7 +53,9 @@ def count_waiter_comparisons(monkeypatch):
 
 
 async def held_lock(lock_type, node, name, engine_kind):
-    """Hold a lock, and return two functions: one waits for it and releases it, the other ends the hold."""
+    """Acquire a lock and return ``(use, release)``: ``use`` waits for the lock, ``release`` ends
+    this hold.
+    """
     options = {"engine": engine_kind, "node_timeout": 100}
     if lock_type == "CountDownLatch":
         latch = redbolt.asyncio.CountDownLatch(node.url, name, **options)
@@ -87,13 +91,13 @@ async def measure_work(lock_type, node, engine_kind, size):
         assert not any(await asyncio.gather(*tasks[::3]))
         for task in rng.sample(tasks[1::3], len(tasks[1::3])):
             task.cancel()
-            await asyncio.wait([task])  # a loop that is blocked for seconds loses its fair lock entries
+            await asyncio.wait([task])  # keep the loop running, or the fair lock's queue entries expire
         await free()
         assert all(await asyncio.gather(*tasks[2::3]))
     return work
 
 
-# Each case with 10,000 waiters takes ten seconds of CPU time.
+# By default only `Lock` is tested with 10,000 waiters, because each such case takes 10 s of CPU time.
 LARGE_SCALE_TYPES = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock"]
 
 
@@ -217,7 +221,7 @@ def test_lost_queue_entries_do_not_wake_all_waiters_of_a_fair_lock(engine_kind, 
         async with lock:
             callers = asyncio.gather(*[use() for _ in range(200)])
             await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200)
-            for owner in raw(valkey, "LRANGE", queue, 0, 99):  # as if they had expired during a stall
+            for owner in raw(valkey, "LRANGE", queue, 0, 99):  # simulates 100 entries expiring in a stall
                 raw(valkey, "LREM", queue, 1, owner)
                 raw(valkey, "ZREM", deadlines, owner)
             await eventually_async(lambda: raw(valkey, "LLEN", queue) == 200, 30)

@@ -133,7 +133,7 @@ def test_long_outage_logs_one_warning_per_minute() -> None:
 
 
 def test_flapping_servers_log_at_most_one_warning_per_minute() -> None:
-    """The next outage has its own start time, and logs no other warning within the minute."""
+    """A second outage gets its own start time, but no warning within a minute of the previous warning."""
     outage = Outage()
     assert [outage.note_fault(now * SECOND, now * SECOND) for now in (0, 2)] == [False, True]
     assert outage.end(3 * SECOND)
@@ -144,7 +144,7 @@ def test_flapping_servers_log_at_most_one_warning_per_minute() -> None:
 
 
 def test_a_fault_long_after_the_previous_one_starts_a_new_outage() -> None:
-    """The waiters have left during the first outage. Long after that, the servers are unavailable again."""
+    """No waiter sees the first outage end, but a fault an hour later must not count as part of it."""
     outage = Outage()
     assert [outage.note_fault(now * SECOND, now * SECOND) for now in (0, 1)] == [False, True]
     assert not outage.note_fault(3600 * SECOND, 3600 * SECOND)

@@ -18,7 +18,9 @@ from tests.support.tasks import AnyThreadLock, ProxiedAsyncDeployment
 from tests.support.timing_checks import timing_check
 
 LEASE = 0.6 * SLACK
-"""Lease length in seconds of the lock that is waited for. Its current holder keeps it for much longer."""
+"""The waiters' TTL in seconds, which is also their outage timeout. The current holder's TTL is much
+longer.
+"""
 MAX_ERROR_DELAY = 1.0 + 0.5 * SLACK
 """Seconds that may pass between a waiter's deadline and the error."""
 
@@ -35,7 +37,7 @@ def proxied(
 
 
 class WaiterThread:
-    """A thread that waits for the lock, and the outcome."""
+    """A thread that waits for the lock, and records whether and when it got it."""
 
     def __init__(self, lock: AnyThreadLock, **arguments: Any) -> None:
         self.began = time.monotonic()

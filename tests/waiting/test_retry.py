@@ -59,7 +59,7 @@ class Stub(SimpleNamespace):
 
 
 class FakeRandom:
-    """Replaces the random numbers: records each upper bound, and returns a fixed part of it."""
+    """A stand-in for `random` whose `uniform` records its upper bound and returns a fixed fraction of it."""
 
     def __init__(self, fraction: float) -> None:
         self.fraction = fraction
@@ -273,7 +273,7 @@ def test_retry_overrides_sleep_and_an_argument_of_acquire_overrides_both(
         assert fake_random.bounds == []  # a policy's delays are jittered only with a backoff factor
         assert lock.acquire(sleep=0.06) is False
         assert len(attempt_times(node)) == 6  # the attempt count still applies
-        assert set(fake_random.bounds) == {0.06}  # the maximum backoff; each was drawn at its upper bound
+        assert set(fake_random.bounds) == {0.06}  # ``sleep`` is the upper bound of each random backoff
         assert min(gaps(node)[3:]) >= 0.059
 
 
@@ -329,7 +329,7 @@ def test_failed_acquire_returns_exactly_at_its_blocking_timeout(
             assert ended - started < 0.1 + TOLERANCE
             # The last attempt starts before the deadline, and arrives a moment later.
             assert attempt_times(node)[-1] <= started + 0.1 + TOLERANCE
-            if waiting == "tracking":  # nothing has changed: the first attempt and the last one are enough
+            if waiting == "tracking":  # the key never changes, so only the first and last attempts are sent
                 assert len(attempt_times(node)) <= 2
 
 
@@ -407,7 +407,7 @@ def test_a_split_vote_is_undone_before_the_next_attempt(engine_kind: str, backof
             assert names[0::2] == ["SET"] * 3
             assert "SET" not in names[1::2]
             for command, undo in zip(writes[0::2], writes[1::2], strict=False):
-                assert command.argv[2] in undo.argv  # the same token
+                assert command.argv[2] in undo.argv  # each undo names the token of the attempt before it
 
 
 def test_forked_workers_with_the_same_seed_draw_different_jitter() -> None:

@@ -25,7 +25,7 @@ class UnconnectedDispatcher(Dispatcher):
 
 
 class SharedDispatcher:
-    """Waiters for one key that have a channel each, as those of a `FairLock` have."""
+    """A dispatcher shared by waiters for one key, each with its own channel, as in a `FairLock`."""
 
     def __init__(self, lock):
         self._engine, self._spec = lock._lock_engine, lock._lock_spec
@@ -33,7 +33,7 @@ class SharedDispatcher:
         self._watches = []
 
     def waiter(self, channel):
-        """A waiter that has asked for its subscription and for the TTL of the key."""
+        """Add a waiter whose SUBSCRIBE and TTL query are still unanswered, and return its `KeyWatch`."""
         sender = SimpleNamespace(nodes=self._engine.nodes, dispatcher=lambda method: self._dispatcher)
         spec = self._spec._replace(channel=channel, methods=("channel", "polling"))
         waiter = Waiter(spec, self._engine, accepts_handoff=False)

@@ -41,7 +41,9 @@ from tests.support.waiters import Waiters
 TOLERANCE = 0.15 * SLACK
 """Seconds that a slow machine may add."""
 MAX_WAKE_DELAY = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
+"""The seconds within which a waiter must wake: ample for a notification, far below any TTL or
+backoff here.
+"""
 
 
 parametrize = pytest.mark.parametrize
@@ -86,7 +88,7 @@ def test_channel_waiter_is_woken_by_a_published_release(any_deployment: Deployme
     any_deployment.take()
     lock = any_deployment.lock(waiting="channel")
     waiting = any_deployment.waiter(lock)
-    any_deployment.renew()  # a renewal publishes nothing
+    any_deployment.renew()  # publishes nothing, so only the release below wakes the waiter
     freed = any_deployment.free()
     outcome = waiting.result()
     assert outcome.granted
@@ -238,7 +240,7 @@ def test_forced_waiting_method_raises_if_the_server_lacks_it(
             with pytest.raises(SetupError, match=f"does not know or permit waiting by {forced}") as caught:
                 InBackground(lock.acquire).result()
             assert set(caught.value.causes) == {redbolt.Node.from_url(server.node.url).address}
-        assert lock.acquire(blocking=False) is False  # the method does not matter without waiting
+        assert lock.acquire(blocking=False) is False  # a non-blocking acquire needs no waiting method
 
 
 def test_redlock_polls_only_if_no_node_supports_tracking(engine_kind: str, valkeys: LocalNodes) -> None:
@@ -459,7 +461,7 @@ def test_each_waiter_has_its_own_deadline(any_deployment: Deployment) -> None:
             assert outcome.took < timeout + TOLERANCE
         delays.append(outcome.took - timeout)
     with timing_check():
-        assert min(delays) < 0.05 * SLACK  # the machine does not stall every time
+        assert min(delays) < 0.05 * SLACK  # stricter for the best case, which no machine stall delayed
     assert not any_deployment.lock()._wait_queue.waiters
 
 
@@ -467,12 +469,12 @@ def test_each_waiter_has_its_own_deadline(any_deployment: Deployment) -> None:
 def test_clock_jump_past_the_deadline_ends_the_wait(
     any_deployment: Deployment, clock: Callable[[float], None]
 ) -> None:
-    """This also holds for a polling waiter."""
-    # A jump must not time a request out.
+    """Both a tracking waiter and a polling waiter time out."""
+    # The node timeout is huge, so that the clock jumps do not time out a request in flight.
     new = partial(any_deployment.lock, timeout=100_000, node_timeout=10_000)
     for name in (NAME, "polled"):
         any_deployment.take(ttl_ms=10_000_000, name=name)
-    # The order matters: `waiter` returns at any TTL query, and the polling waiter also sends one.
+    # Start the tracking waiter first: `waiter` waits for any TTL query, and polling also sends one.
     waiting = any_deployment.waiter(new(), blocking_timeout=3600)
     polling = Waiters(partial(new, "polled", waiting="polling")).join(0, blocking_timeout=3600)
     ttl_query_count = any_deployment.ttl_query_count()
@@ -608,7 +610,9 @@ class TimeLimit(BaseException):
 @pytest.mark.timing
 @parametrize("lock_type", ["Lock", "ReentrantLock", "FairLock", "Semaphore"])
 def test_asynchronous_exception_in_a_thread_ends_its_wait(engine_kind, valkey, lock_type):
-    """Dramatiq and RQ enforce time limits this way. It works for the first waiter and for those behind it."""
+    """Dramatiq and RQ enforce job timeouts with PyThreadState_SetAsyncExc. The exception must reach both the
+    first waiter and the waiters queued behind it.
+    """
     options = {"permits": 1} if lock_type == "Semaphore" else {}
     new = partial(getattr(redbolt, lock_type), valkey.url, NAME, engine=engine_kind, **options)
     with new():

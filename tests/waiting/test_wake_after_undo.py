@@ -25,7 +25,9 @@ from tests.support.tasks import AnyLock, AnyThreadLock, AsyncDeployment, Proxied
 from tests.support.waiters import assert_no_keys_left, token_on
 
 MAX_WAKE_DELAY = 2.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
+"""The seconds within which a waiter must wake: ample for a notification, far below any TTL or
+backoff here.
+"""
 LEASE = 60.0
 
 

@@ -1,6 +1,4 @@
-"""A process that acquires a lock in a loop yields to other processes. Without contenders, that is
-harmless.
-"""
+"""A process that acquires a lock in a loop yields to other processes, but still gets a lock that is free."""
 
 import uuid
 from functools import partial
@@ -17,7 +15,7 @@ from tests.support.waiters import Waiters
 
 
 def complete_streak(lock, clock, seconds=0.1):
-    """Hold the lock until its next acquire has to yield."""
+    """Acquire and release the lock repeatedly, until its next acquire must yield to other processes."""
     for _ in range(STREAK_HOLDS):
         with lock:
             clock(seconds)
@@ -40,7 +38,7 @@ def test_looping_holder_checks_the_queue_once_per_streak(engine_kind, valkey, cl
 
 
 def test_yielding_does_not_make_a_waiter_time_out(engine_kind, valkey, clock):
-    """This also holds for a waiter that is not first in the local queue."""
+    """The waiter with the timeout is second in the local queue, and its deadline is in the yield period."""
     new = partial(redbolt.Lock, valkey.url, "name", 600, engine=engine_kind)
     complete_streak(lock := new(), clock)
     lock._wait_queue.yields_until_ns = now_ns() + 100 * 10**9

@@ -51,7 +51,7 @@ def test_lock_is_exclusive_and_granted_in_arrival_order(callers: Callers) -> Non
     assert actors[0].do(lock.acquire)
     assert actors[0].do(lambda: lock.held)
     assert 0 < actors[0].do(lock.left) < SESSION_TIMEOUT
-    # A slow acquire uses up time.
+    # After a slow acquire, the validity is short until a heartbeat extends it.
     eventually(lambda: SESSION_TIMEOUT / 2 < actors[0].do(lock.left) < SESSION_TIMEOUT)
     assert actors[1].do(lock.locked)
     assert not actors[1].do(lambda: lock.acquire(blocking=False))
@@ -107,7 +107,8 @@ def test_readers_share_the_lock_and_queue_behind_a_waiting_writer(callers: Calle
     assert not actors[2].do(lambda: lock.write.acquire(blocking=False))
     writing = actors[2].start(lock.write.acquire)
     eventually(lambda: len(contender_znodes(callers.url)) == 3)
-    assert not actors[3].do(lambda: lock.read.acquire(blocking=False))  # the writer was there before
+    # A new reader must not overtake the waiting writer.
+    assert not actors[3].do(lambda: lock.read.acquire(blocking=False))
     for reader in actors[:2]:
         reader.do(lock.read.release)
     assert writing.result(5 * SLACK)
@@ -140,7 +141,7 @@ def test_multi_lock_acquires_all_members_or_none(callers: Callers) -> None:
     assert one.do(both.acquire)
     assert (one.do(lambda: both.held), two.do(lambda: both.held)) == (True, False)
     assert 0 < one.do(both.left) < SESSION_TIMEOUT
-    # A slow acquire uses up time.
+    # After a slow acquire, the validity is short until a heartbeat extends it.
     eventually(lambda: SESSION_TIMEOUT / 2 < one.do(both.left) < SESSION_TIMEOUT)
     assert two.do(both.locked)
     assert not two.do(lambda: servers.lock("stock:1").acquire(blocking=False))
@@ -261,7 +262,7 @@ def test_blocking_prefix_and_chroot_options_apply_and_are_validated(callers: Cal
         assert not other.do(taken.acquire)
         waiting = other.start(lambda taken=taken: taken.acquire(True, 5 * SLACK))  # type: ignore[misc]
         holder.do(lock.release)
-        assert waiting.result(5 * SLACK)  # the arguments of a call replace those of the object
+        assert waiting.result(5 * SLACK)  # the arguments of acquire() override the lock's options
         other.do(taken.release)
         assert holder.do(lock.acquire)
     assert other.do(callers.lock(name="name").acquire)
@@ -389,8 +390,9 @@ def test_lost_replies_leave_no_orphaned_znode(zookeepers: ZooKeepers) -> None:
 
 @pytest.mark.timing
 def test_lock_is_reported_lost_within_the_session_timeout_if_the_server_stalls() -> None:
-    """A suspended connection counts as a loss when the session could have expired. An acquire works
-    afterwards, and after a restart.
+    """The lock counts as lost as soon as its session could have expired.
+
+    Acquiring works again after the server resumes, and after it restarts.
     """
     with ZooKeepers() as servers:
         lock = redbolt.zookeeper.Lock(servers.url, "name", SESSION_TIMEOUT)
@@ -422,7 +424,7 @@ def test_lock_is_reported_lost_within_the_session_timeout_if_the_server_stalls()
 
 
 def test_pending_locked_and_holder_calls_survive_a_server_restart() -> None:
-    # A query waits for one session timeout, and Java starts slowly.
+    # Use a long session timeout: it limits how long a query waits, and the server restarts slowly.
     with ZooKeepers(longest_ms=60_000) as servers:
         lock = redbolt.zookeeper.Lock(servers.url, "name", 20 * SLACK)
         assert not lock.locked()
@@ -492,7 +494,7 @@ def test_cancelling_a_wait_for_lost_keeps_the_lock(zookeepers: ZooKeepers) -> No
             waiting = asyncio.create_task(lock.lost.wait())
             assert not await lock.lost.wait(0.02)
             assert lock.held
-        assert not await waiting  # it was released
+        assert not await waiting  # lost.wait() returns False after a normal release
 
     asyncio.run(asyncio.wait_for(main(), 20 * SLACK))
     redbolt.zookeeper.close()
@@ -504,7 +506,7 @@ def test_guard_cancels_its_block_when_the_lock_is_lost() -> None:
         async with lock.guard() as held:
             assert held is lock
             assert await lock.owned()
-            async with lock.guard():  # the task holds it already
+            async with lock.guard():  # a nested guard neither acquires nor releases the lock
                 assert lock.held
             assert await lock.owned()
         assert not await lock.locked()
@@ -527,9 +529,7 @@ def test_guard_cancels_its_block_when_the_lock_is_lost() -> None:
 
 
 def test_a_lock_that_was_lost_stays_lost() -> None:
-    """This holds even if the servers reply before the session expires: the holder may have stopped
-    working.
-    """
+    """A late reply from the servers does not revive the lock, since the holder may have stopped its work."""
     session = SimpleNamespace(valid_until_ns=lambda session_id: until_ns)
     contender = Contender(session, "/redbolt/name", "mark", "/redbolt/name/mark", 1, 1)
     until_ns = now_ns() + 10**12

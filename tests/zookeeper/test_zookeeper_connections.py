@@ -54,8 +54,8 @@ def test_busy_holder_fails_over_from_an_unresponsive_server_and_keeps_its_lock(s
         servers = zookeeper.connect(f"zk://127.0.0.1:{one.port},127.0.0.1:{two.port}", timeout=600)
         with timing_check(LockLost), servers.lock("long") as lock, ThreadPoolExecutor(20) as pool:
             (one if lock._shared_session._server[-1] == one.port else two).hold()
-            for _ in range(20):  # for longer than the session that was granted
-                pool.submit(lock.locked)  # kazoo sends no ping while there are requests
+            for _ in range(20):  # outlasts the session timeout that the server has granted
+                pool.submit(lock.locked)  # keep sending requests, which suppress kazoo's own pings
                 assert not lock.lost.wait(0.2)
         zookeeper.close()
 

@@ -1,4 +1,4 @@
-"""Locks of kazoo, Curator and release 0.1.0-2 exclude ours, and the other way round."""
+"""Our locks are mutually exclusive with the locks of kazoo, Curator and redbolt 0.1.0-2."""
 
 import subprocess
 import sys

@@ -56,7 +56,9 @@ def test_locks_on_a_partitioned_server_become_invalid(mode):
                 servers.url_of(*{0, 1, 2} - {isolated}), "job", SESSION_TIMEOUT
             )
             assert contender.acquire(blocking_timeout=20 * SLACK)
-        else:  # the others might elect a leader at once, who would end the session after this time
+        # The other servers could elect a new leader at once, which would expire the session after one session
+        # timeout.
+        else:
             assert own.lost.wait(SESSION_TIMEOUT)
         assert not any(any(held(*one)) for one in holders)
 

@@ -10,7 +10,7 @@ from redbolt.asyncio.zookeeper import Lock
 from tests.support.many_tasks import ManyTasks
 
 pytestmark = pytest.mark.peers
-MAX_THREADS = 38  # the workers, the heartbeat, and those of kazoo
+MAX_THREADS = 38  # the worker threads, the heartbeat thread and kazoo's threads
 
 
 @pytest.fixture

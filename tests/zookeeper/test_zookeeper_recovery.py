@@ -57,7 +57,7 @@ def test_timed_out_request_still_triggers_a_reconnect(middlebox, clock, monkeypa
 
 def test_idle_process_reconnects_to_a_replacement_server_with_other_data(middlebox):
     lock = zookeeper.Lock(middlebox.url, "moved", SESSION_TIMEOUT, blocking_timeout=10)
-    for _ in range(10):  # the new server will be behind
+    for _ in range(10):  # push the client's last zxid past the replacement server's
         with lock:
             pass
 

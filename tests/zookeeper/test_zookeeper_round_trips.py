@@ -1,4 +1,4 @@
-"""A lock on ZooKeeper takes as few round trips after an idle period as in a loop."""
+"""A lock on ZooKeeper needs no extra round trips after an idle period."""
 
 import pytest
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.peers, pytest.mark.gate]
 
 @pytest.fixture(scope="module")
 def zookeepers():
-    """A server that grants a session of the usual length."""
+    """A server that allows session timeouts of up to 30 seconds."""
     require()
     with ZooKeepers(longest_ms=30_000) as servers:
         yield servers

@@ -72,7 +72,7 @@ class Holder:
 
         self.task = weakref.ref(asyncio.create_task(hold(self.lock, body)))
         await inside.wait()
-        for _ in range(3):  # so that the watcher of a guard has begun to wait
+        for _ in range(3):  # lets a guard's watcher task start waiting
             await asyncio.sleep(0)
 
     def is_renewed(self):
@@ -140,7 +140,7 @@ def test_aclose_of_a_generator_releases_its_lock_after_its_first_task_has_ended(
     async def close_in_another_task():
         generator = holding(make())
         await asyncio.create_task(begin(generator))
-        await asyncio.sleep(0)  # the loop drops its reference to that task
+        await asyncio.sleep(0)  # lets the loop drop its reference to the finished task
         assert raw(valkey, "EXISTS", "name")
         await generator.aclose()
 

@@ -170,7 +170,7 @@ async def test_a_guard_reports_the_loss_if_its_body_swallows_the_cancellation(
 async def test_guard_raises_lock_lost_if_the_lease_expires_just_before_the_block_ends(
     async_deployment: AsyncDeployment, clock: Clock, held: bool
 ) -> None:
-    """The body ends before it can be cancelled."""
+    """The body ends before the guard can cancel it, so the loss is detected on exit."""
     lock = async_deployment.lock(timeout=30)
     if held:
         await lock.acquire()
@@ -331,7 +331,7 @@ async def test_nested_guards_raise_lock_lost_for_the_lock_that_was_lost(
     await assert_no_pending_cancel()
     assert outer.lease is None
     assert not inner.held
-    assert inner.lease is None or lost == "both"  # the other loss may have cancelled its release
+    assert inner.lease is None or lost == "both"  # the outer guard may have cancelled the inner release
     assert fault_task is not None
     await fault_task
     assert_no_keys_left(plain_deployment.servers)
@@ -418,7 +418,7 @@ async def test_guard_nested_with_asyncio_timeout_raises_the_error_of_whichever_f
         await run_loop_iterations()
         if cause != "lost":
             timeout_scope.reschedule(loop.time())
-            await run_loop_iterations(2)  # so that both fire at about the same time, before the task runs
+            await run_loop_iterations(2)  # makes the timeout and the loss fire at about the same time
         if cause != "time":
             clock(30)
 

@@ -30,7 +30,7 @@ from tests.support.waiters import assert_no_keys_left
 def proxied(
     request: pytest.FixtureRequest, engine_kind: str, valkeys: LocalNodes
 ) -> Iterator[ProxiedAsyncDeployment]:
-    """The servers of a lock, for each API class, which can be disconnected."""
+    """A deployment of each lock type, behind proxies that can simulate an outage."""
     with ProxiedAsyncDeployment(request.param, engine_kind, list(valkeys)) as made:
         yield made
 
@@ -101,7 +101,7 @@ async def _retry_release(lock: AnyLock) -> None:
 @pytest.mark.timing
 @in_tasks
 async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, valkeys: LocalNodes) -> None:
-    """The background undo is already in flight, and the release does not time out waiting for its reply."""
+    """The retried release must not time out behind the background undo of the failed release."""
     took = []
     for _ in range(3):
         with ProxiedAsyncDeployment("Lock", engine_kind, list(valkeys)) as proxied:
@@ -126,7 +126,7 @@ async def test_a_release_is_confirmed_soon_after_an_outage(engine_kind: str, val
 async def test_release_raises_release_unconfirmed_when_the_node_timeout_expires(
     proxied: ProxiedAsyncDeployment, clock: Callable[[float], None]
 ) -> None:
-    """The node timeout follows the clock of the library."""
+    """Advancing the library's clock expires the node timeout without any real wait."""
     lock = proxied.lock(timeout=60)
     await lock.acquire()
     proxied.hold()
@@ -147,7 +147,7 @@ async def test_release_raises_release_unconfirmed_when_the_node_timeout_expires(
 
 @in_tasks
 async def test_wrong_password_raises_setup_error(engine_kind: str, valkeys: LocalNodes) -> None:
-    """A wrong password is an error at once: waiting does not help."""
+    """Even a blocking acquire fails immediately, because retrying cannot fix a wrong password."""
     for lock_type in LOCK_TYPES:
         servers = list(valkeys)[: LOCK_TYPES[lock_type]]
         urls = [server.url.replace("//", "//:wrong@") for server in servers]

@@ -23,7 +23,7 @@ async def test_a_heartbeat_extends_the_lease_of_its_holder(async_deployment, how
     )()
 
     async def heartbeat():
-        async with async_deployment.lock("another"):  # the helper's own locks do not hide the holder's
+        async with async_deployment.lock("another"):  # its own lock must not hide the parent's lease
             return await lock.reacquire() and await asyncio.create_task(extend())
 
     async def extend():

@@ -11,7 +11,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import new_loop
 
 NODE_TIMEOUT = 5.0 * SLACK
-"""In seconds. The timeout is long, because slowness is not tested here."""
+"""The node timeout in seconds, long enough not to expire on a slow machine."""
 
 AnyLock = Lock | RedLock | ReentrantLock
 
@@ -28,12 +28,12 @@ def make_lock(
 def run(main: Coroutine[Any, Any, Any], loop_kind: str = "asyncio", debug: bool = True) -> Any:
     """Like `asyncio.run`, in debug mode. Errors that reach the loop are logged."""
     with asyncio.Runner(debug=debug, loop_factory=lambda: new_loop(loop_kind)) as runner:
-        runner.get_loop().slow_callback_duration = 3600.0  # the machine may be slow
+        runner.get_loop().slow_callback_duration = 3600.0  # disables slow-callback warnings
         return runner.run(main)
 
 
 def keys(urls: Sequence[str]) -> set[bytes]:
-    """The keys on the servers, except those of unlock latches."""
+    """Return the keys on the servers, except the release receipts (``redisson_unlock_latch``)."""
     return {
         key for url in urls for key in raw(url, "KEYS", "*") if not key.startswith(b"redisson_unlock_latch")
     }

@@ -119,7 +119,7 @@ def test_locks_keep_working_after_a_close_during_any_operation(
     state: str,
     close: Callable[[], Coroutine[Any, Any, None]],
 ) -> None:
-    """Calls that are under way fail, or go on with new connections. Afterwards everything works as before."""
+    """Calls in flight either fail or continue on new connections, and later calls work normally."""
 
     async def use() -> None:
         tasks = await STATES[state](urls, engine_kind)
@@ -193,7 +193,7 @@ def test_loops_in_other_threads_keep_locking_through_repeated_closes(
     monkeypatch.setattr(outage, "_MIN_LOGGED_OUTAGE_NS", 60_000_000_000)
     stop = threading.Event()
     problems: list[BaseException] = []
-    name = uuid.uuid4().hex  # a process remembers the last outage of a name for some seconds
+    name = uuid.uuid4().hex  # a unique name, so that no earlier test's outage is remembered for it
     counts = [0, 0, 0]
 
     async def work(number: int) -> None:
@@ -253,7 +253,7 @@ def test_an_acquire_abandoned_before_its_reply_is_undone(
         async with make_lock(slow_urls, engine_kind, "before"):  # opens the connections
             pass
         lock = make_lock(slow_urls, engine_kind)
-        for node in valkeys:  # so that no reply comes, however slow this process is
+        for node in valkeys:  # pausing the servers guarantees that the acquire stays unanswered
             node.pause()
         call = lock.acquire()
         awaited = call.send(None)

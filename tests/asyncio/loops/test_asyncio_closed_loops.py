@@ -1,4 +1,4 @@
-"""Loops closed at a bad moment, and programs that end while a loop runs, leave nothing behind."""
+"""Closing a loop with calls in flight, or exiting while a loop runs, leaves no keys or waiters behind."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def run_and_close_loop(
     loop_kind: str,
     after: Callable[[AbstractEventLoop], None] | None = None,
 ) -> None:
-    """Run ``state`` in a loop, and close the loop with everything that is under way."""
+    """Run ``state()`` in a new loop, then close the loop without cancelling its pending tasks."""
     loop = new_loop(loop_kind)
     loop.set_debug(True)
     loop.slow_callback_duration = 3600.0
@@ -129,7 +129,7 @@ def test_closing_a_loop_removes_its_waiters_from_the_queue(
         await asyncio.sleep(0.02)
 
     def are_gone() -> bool:
-        gc.collect()  # again, since a background thread may have referred to the loop for a moment
+        gc.collect()  # on each poll, because a background thread may briefly keep the loop alive
         return not lock._wait_queue.waiters
 
     run_and_close_loop(state, loop_kind)
@@ -228,7 +228,7 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(
 
 
 EXIT_MODES = {
-    # exit code, end of the error output, and whether the program had time to release the lock
+    # (exit code, expected end of stderr, whether the lock must have been released)
     "normally": (0, "", True),
     "after close": (0, "", True),
     "after close of all": (0, "", True),
@@ -291,4 +291,4 @@ def test_child_forked_in_a_running_loop_inherits_no_lease_and_can_lock(
     assert result["waiter"] is True
     assert result["later"] is True
     left = keys(urls)
-    assert left <= {b"held", b"in flight"}  # the tasks that held these have ended without a release
+    assert left <= {b"held", b"in flight"}  # the holders of these two keys exit without releasing

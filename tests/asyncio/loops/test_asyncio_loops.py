@@ -40,7 +40,7 @@ def test_lock_left_held_by_a_previous_loop_is_acquired_after_it_expires(
     lock = make_lock(urls, engine_kind, timeout=0.5)
 
     async def take() -> None:
-        assert lock.lease is None  # another task held it
+        assert lock.lease is None  # any earlier lease belongs to a task of the previous loop
         assert await lock.acquire(sleep=0.01)
 
     for _ in range(3):
@@ -141,7 +141,7 @@ def test_many_sequential_loops_leak_no_descriptors_threads_or_memory(
 def test_loop_connections_do_not_keep_context_values_alive(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:
-    """The connections of a loop outlive the task that has opened them, and have callbacks of their own."""
+    """A loop's connections outlive the task that opened them, so they must not keep that task's context."""
 
     class Value:
         pass

@@ -115,6 +115,6 @@ FAULTS = {
     "failover": failover,
 }
 SILENT_FAULTS = ("lost_reply", "stall", "silence", "silent_loss")
-"""A client notices these only by its timeout."""
+"""Faults that a client detects only through its timeout."""
 LOST_REPLY_FAULTS = ("reset_reply", "lost_reply", "stall")
-"""The server executes a command, but its reply does not arrive."""
+"""Faults in which the server executes a command, but its reply does not arrive."""

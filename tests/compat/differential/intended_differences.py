@@ -8,7 +8,7 @@ from tests.compat.differential.runs import Case, is_outage
 
 
 class Difference(NamedTuple):
-    applies: Callable  # gets the case, the library's record and ours
+    applies: Callable  # called with the case, the library's record and redbolt's record
     example: Case
 
 

@@ -17,7 +17,7 @@ from tests.support.clients import SLACK
 SEED = int(os.environ.get("REDBOLT_DIFFERENTIAL_SEED", "0"))
 ERROR_FAULTS = [fault for fault in FAULTS if fault not in SILENT_FAULTS]
 COMPAT_OPTIONS = ("defaults", "socket_timeout", "no_retry", "retry_on_timeout", "retry_on_error")
-"""The compat classes follow a bare ``retry=`` even where the library does not."""
+"""Omits plain ``retry=``, which the compat classes honour even where the library ignores it."""
 
 
 def is_possible(client, options, fault):
@@ -44,7 +44,7 @@ def random_cases(faults, count, timeout, option_names=OPTIONS):
                 has_long_backoff=rng.random() < 0.5,
                 library=rng.choice(["redis", "redis", "valkey"]),
                 api=rng.choice(["threads", "tasks"]),
-                # A cluster client starts by reading a long reply.
+                # A cluster client needs a longer timeout, because it reads a large reply at startup.
                 timeout=max(timeout, 0.7 if is_slow else 0) * SLACK,
                 seed=rng.randrange(1000),
             )

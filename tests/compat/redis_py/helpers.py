@@ -1,4 +1,4 @@
-"""Shared by the tests of the replacement for redis-py's lock."""
+"""Helpers for the tests of the redis-py compat lock."""
 
 from __future__ import annotations
 

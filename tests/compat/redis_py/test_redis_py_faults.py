@@ -83,7 +83,7 @@ def test_missing_permissions_raise_the_same_error_as_redis_py(
         redbolt.close()
     finally:
         raw(valkey, "ACL", "DELUSER", "reader")
-    assert outcomes[0] == reference[0]  # the other calls use different commands
+    assert outcomes[0] == reference[0]  # only acquire: the other messages name different commands
     assert {error_type for error_type, _ in outcomes} == {error_type for error_type, _ in reference}
     assert {error_type for error_type, _ in outcomes} == {redis.exceptions.NoPermissionError}
 
@@ -203,7 +203,7 @@ def test_release_with_a_lost_reply_raises_timeout_error_and_keeps_the_token(
         proxy.drop_reply()
         with pytest.raises(redis.exceptions.TimeoutError):
             lock.release()
-        assert lock.local.token is not None  # so the release can be retried
+        assert lock.local.token is not None  # the token is kept, so the release can be retried
         proxy.clear_faults()
         eventually(lambda: not lock._lock_engine.unavailable(), what="the reset connection is replaced")
         with timing_check():
@@ -276,7 +276,7 @@ def test_interrupted_acquire_does_not_undo_an_earlier_hold_with_the_same_token(
     with pytest.raises(Interrupted):
         InterruptedLock(client, "name", engine=engine_kind).acquire(token="own")
     client.set("marker", "token")
-    holder._lock_engine.undo(b"marker", b"token")  # is queued after any undo of the interrupted acquire
+    holder._lock_engine.undo(b"marker", b"token")  # a marker, queued after any undo of the acquire
     eventually(lambda: not client.exists("marker"), 5, "the queue was worked off")
     assert holder.owned()
     holder.release()

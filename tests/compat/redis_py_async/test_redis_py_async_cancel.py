@@ -102,11 +102,11 @@ async def test_nothing_is_sent_for_an_acquire_that_is_cancelled_between_its_trie
     async with open_client(valkey) as client:
         lock = compat_lock(client, "name", sleep=60)
         task = asyncio.create_task(lock.acquire())
-        assert await compat_lock(client, "name").locked()  # sent after the attempt
+        assert await compat_lock(client, "name").locked()  # a barrier: its reply follows the attempt's
         await asyncio.sleep(0.01)
         before = raw(valkey, "INFO", "commandstats")
         assert await _try_cancel(task)
-        assert await compat_lock(client, "name").locked()  # sent after any command of the cancellation
+        assert await compat_lock(client, "name").locked()  # a barrier for any command sent on cancellation
         after = raw(valkey, "INFO", "commandstats")
         assert not {name for name in after if after[name] != before.get(name)} & {
             "cmdstat_eval", "cmdstat_evalsha", "cmdstat_delifeq", "cmdstat_set",
@@ -137,7 +137,7 @@ async def test_a_cancellation_after_the_key_is_set_removes_a_generated_token(
             assert lock.local.token is None
             if token is None:
                 await eventually_async(key_is_gone(valkey), "the key is gone")
-        assert raw(valkey, "GET", "name") == b"own"  # a custom token may belong to an earlier acquire
+        assert raw(valkey, "GET", "name") == b"own"  # not undone: a custom token may be from an earlier hold
 
 
 @async_test
@@ -155,7 +155,7 @@ async def test_cancelled_release_can_be_retried(compat_lock: LockFactory, valkey
             token = lock.local.token
             with paused(valkey):
                 task = asyncio.create_task(lock.release())
-                # On an open connection, sending takes loop iterations and no time.
+                # The connection is open, so a few loop iterations are enough to send the release.
                 await run_loop_iterations(50)
                 assert await _try_cancel(task)
                 assert lock.local.token == token

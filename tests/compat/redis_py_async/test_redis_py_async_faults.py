@@ -85,7 +85,7 @@ async def test_custom_token_can_be_reused_after_a_timed_out_acquire(
 async def test_concurrent_extends_from_two_event_loops_both_apply(
     compat_lock: LockFactory, valkey: LocalNode
 ) -> None:
-    """A write during another thread's pending request has the same effect as one after it."""
+    """An extend that overlaps another thread's pending extend has the same effect as if it ran afterwards."""
     async with open_client(valkey) as client:
         lock = compat_lock(client, "name", timeout=20, thread_local=False)
         await lock.acquire()
@@ -118,7 +118,7 @@ def test_an_acquire_whose_event_loop_has_ended_leaves_no_key(
         await lock.locked()
         acquiring = lock.acquire()
         with paused(valkey):
-            acquiring.send(None)  # like a task that does not continue
+            acquiring.send(None)  # start the acquire, and never resume it
         return acquiring
 
     acquiring = asyncio.run(begin())

@@ -144,7 +144,7 @@ async def test_cancelled_release_still_deletes_and_cancelled_read_has_no_effect(
 @pytest.mark.parametrize("query", ["", "?protocol=3"], ids=["connecting", "in the handshake"])
 @on_loop
 async def test_attempts_cancelled_while_connecting_leave_no_keys(engine_of, valkey, query: str) -> None:
-    """The proxy holds back all traffic for a while."""
+    """The proxy holds back all traffic, so the connection is not ready until after the cancellations."""
     with FaultProxy(valkey) as proxy:
         proxy.hold()
         engine = engine_of(proxy.url + query)
@@ -176,7 +176,7 @@ async def test_cancelled_attempt_queued_behind_a_threads_write_is_undone_in_orde
         client = LoopClient(engine)
         holder = InBackground(lambda: attempt(engine))
         await eventually_async(arrived.is_set)
-        request = client.attempt()  # with the same token
+        request = client.attempt()  # uses the same token as the thread's attempt
         client.cancel(request)
         proceed.set()
         holder.result()
@@ -192,7 +192,7 @@ async def test_cancelled_attempt_queued_behind_a_threads_write_is_undone_in_orde
 
 @on_loop
 async def test_attempt_granted_before_a_close_is_undone_on_new_loop_connections(engine_of, valkey) -> None:
-    """A task may not have seen its result when its loop gets new connections."""
+    """A loop's connections may be replaced after an attempt is granted, but before its task resumes."""
     engine = engine_of(valkey.url)
     before, after = LoopClient(engine), LoopClient(engine)
     request = before.attempt()

@@ -66,7 +66,7 @@ from tests.support.steps import (
 )
 from tests.support.timing_checks import timing_check
 
-SHORT_TIMEOUT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
+SHORT_TIMEOUT = 0.25  # seconds: the node timeout in tests with a silent node; healthy nodes reply in time
 SILENT = None
 LOADING = error("LOADING server is loading")
 
@@ -301,7 +301,7 @@ async def test_release_is_sent_only_to_nodes_that_may_have_the_token(engine_of) 
 
 @on_loop
 async def test_a_fallback_does_not_mix_up_the_replies_of_other_commands(engine_of, valkey) -> None:
-    """The next variant is sent after the commands that were sent in the meantime."""
+    """After NOSCRIPT, the fallback variant is sent behind other commands that are already in flight."""
     client = LoopClient(engine_of(valkey.url))
     raw(valkey, "SET", "taken", "x")
     for _ in range(5):
@@ -397,7 +397,9 @@ async def test_loop_connections_still_work_after_their_engine_is_closed(engine_o
 
 @on_loop
 async def test_closed_loop_connections_reject_new_requests(engine_of, valkey) -> None:
-    """New requests raise an error. The methods that a finalizer or the loop may still call do not."""
+    """New requests raise RuntimeError, but methods that a finalizer or the loop may still call
+    never raise.
+    """
     client = LoopClient(engine_of(valkey.url))
     request = client.attempt()
     await request

@@ -119,7 +119,7 @@ async def test_thousands_of_attempts_in_one_loop_iteration_are_all_granted(engin
 
 @on_loop
 async def test_burst_beyond_the_backlog_limit_is_queued_and_sent_in_order(engine_of, valkey) -> None:
-    """An undo also keeps its position, although undos do not wait for room in the backlog."""
+    """An undo is exempt from the backlog limit, but must not overtake the queued attempt that it undoes."""
     client = LoopClient(engine_of(valkey.url))
     await client.attempt(b"first")
     tokens = [b"%03d" % number + b"t" * 60_000 for number in range(200)]
@@ -134,7 +134,7 @@ async def test_burst_beyond_the_backlog_limit_is_queued_and_sent_in_order(engine
 
 @on_loop
 async def test_timeout_of_a_queued_request_restarts_with_each_reply(engine_of, clock) -> None:
-    """The node takes 10 seconds for each of two commands that fill the connection."""
+    """The last request has a 15 s timeout, and survives waiting behind two replies that take 10 s each."""
     gates = [threading.Event(), threading.Event()]
     script = [expect("SET"), send(OK)]
     for gate in gates:
@@ -173,7 +173,7 @@ async def test_replies_split_at_any_byte_are_parsed(engine_of) -> None:
     command_names = ["SET", "SET", "SET", "EXISTS", "GETRANGE"]
     script = [expect("EXISTS"), send(b":0\r\n")]
     for split_send in split_sends:
-        # Undoes the failed attempt.
+        # The EVAL is the undo of the attempt that got the OOM error.
         script += [*map(expect, command_names), split_send, expect("EVAL"), send(b":0\r\n")]
     with ScriptedNode([*script, ignore_rest()]) as node:
         client = LoopClient(engine_of(node.url))

@@ -76,7 +76,7 @@ async def test_loop_connections_can_be_closed_in_a_result_callback(engine_of, va
 
 
 def test_loop_connections_can_be_closed_after_their_loop(engine_of, valkey, loop_kind: str) -> None:
-    """The connections may be closed after their loop."""
+    """The loop is closed while an attempt is unanswered. Closing the connections still undoes the attempt."""
     leftovers: list[LoopClient] = []
 
     async def main() -> None:
@@ -110,7 +110,7 @@ async def test_loop_connections_can_be_closed_by_another_thread(engine_of, valke
 async def test_closing_loop_connections_in_another_thread_does_not_affect_other_sockets(
     engine_of, valkey
 ) -> None:
-    """The loop may be blocked for a while, and another socket may get the same descriptor number."""
+    """The loop unregisters the old socket later, when a new socket could have reused its file descriptor."""
     client = LoopClient(engine_of(valkey.url))
     await client.ask(EXISTS)
     fd = client.adapter.watched[0][0]

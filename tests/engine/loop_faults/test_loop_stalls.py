@@ -38,7 +38,7 @@ from tests.support.steps import (
 )
 from tests.support.timing_checks import timing_check
 
-SHORT_TIMEOUT = 0.25  # seconds: the node timeout where some node does not reply; the others reply within it
+SHORT_TIMEOUT = 0.25  # seconds: the node timeout in tests with a silent node; healthy nodes reply in time
 SKIPPED_MESSAGE = "left out until it answers again"
 
 

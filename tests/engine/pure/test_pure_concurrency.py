@@ -23,7 +23,7 @@ from tests.support.steps import expect, ignore_rest, send, wait
 
 
 def test_undo_is_queued_behind_an_unsent_write_of_the_same_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The connection of the first thread is still in its handshake."""
+    """The write is still unsent because its connection is waiting for the reply to AUTH."""
     proceed = threading.Event()
     script = [
         expect("AUTH"),
@@ -65,7 +65,9 @@ def test_closed_and_collected_engine_leaks_no_file_descriptors(valkey: Any) -> N
 def test_only_one_of_two_racing_threads_may_reconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The interpreter may switch to the other thread at any call."""
+    """Simulate a thread switch inside `try_claim_connect` by calling that method again from a
+    patched helper.
+    """
     state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None)
     now = 10**15
     state.note_disconnect("the connection was reset", now, True)

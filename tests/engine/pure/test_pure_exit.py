@@ -34,7 +34,7 @@ def test_a_connection_that_is_collected_with_its_engine_causes_no_resource_warni
     assert engine._pool.connections
     eventually(lambda: engine._pool.maintenance not in WATCHDOG._jobs)
 
-    cycle = [engine]  # like the traceback of a saved exception
+    cycle = [engine]  # a reference cycle, as the traceback of a saved exception would create
     cycle.append(cycle)
     engine = cycle = None
     gc.collect()

@@ -81,7 +81,7 @@ def test_last_element_of_a_push_is_not_mistaken_for_a_grant():
         engine, _ = connected_engine(node.url)
         assert node_votes(attempt(engine, token=b"odd")) == [YES]
 
-        assert node_votes(attempt(engine, limit=0.06)) == [FAULT]  # its +OK completes the push
+        assert node_votes(attempt(engine, limit=0.06)) == [FAULT]  # the +OK is parsed as part of the push
         engine.close()
 
 

@@ -140,7 +140,9 @@ def lose_lease(
 def test_a_loss_is_reported_before_the_validity_ends(
     deployment: ProxiedDeployment, actors: Actors, clock, assert_no_errors: Callable[[], bool], mode: str
 ) -> None:
-    """Other libraries did not report a loss (Redisson 4698), or the process ended (node-redlock 283)."""
+    """Guards against bugs of other libraries: an unreported loss (Redisson issue 4698), and a loss that ends
+    the process (node-redlock issue 283).
+    """
     on_lost, reason = LossRecorder(), LOSS_MODES[mode][1]
     lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
@@ -203,7 +205,8 @@ def test_waiter_is_not_notified_when_the_holder_loses_its_lease(
     on_lost = LossRecorder()
     holder = make_renewed_lock(deployment)
     holder.acquire()
-    # Nodes that are disconnected during a handshake may seem to lack notifications: the waiter polls then.
+    # Use a short poll interval: a waiter falls back to polling if its notification connection is dropped
+    # during the handshake.
     queue, stay = Waiters(lambda: make_renewed_lock(deployment, on_lost=on_lost, sleep=0.1)), HeldSection()
     waiting = queue.join(0, inside=stay)
     queue.wait_until_listening()
@@ -466,7 +469,7 @@ def test_unrenewed_lease_is_lost_when_its_validity_ends(
         with pytest.raises(LockLost, match=RAN_OUT):
             lock.release()
     else:
-        lock.release()  # by the clock of the servers, the key still exists
+        lock.release()  # succeeds: only the client's clock was advanced, so the key still exists
     assert_no_keys_left(deployment.servers)
 
 
@@ -575,7 +578,7 @@ def test_a_renewal_does_not_shorten_an_extended_lease(deployment: ProxiedDeploym
 
 @pytest.mark.timing
 def test_extend_cannot_shorten_a_renewed_lease(deployment: ProxiedDeployment) -> None:
-    """If less than the node timeout were left, the lease would be lost at once."""
+    """Shortening the lease to less than the node timeout would leave no time to renew it."""
     with make_renewed_lock(deployment) as lock:
         assert lock.extend(0.1, replace_ttl=True)
         with timing_check():
@@ -590,7 +593,7 @@ def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: Proxied
         clock(10.1)
         wait_for_renewal(lock, 1)
         clock(5)
-        lock.extend(10)  # 25 s are left before, 35 s after
+        lock.extend(10)  # extends the remaining time from 25 s to 35 s
         assert lock.left() < 35
         with timing_check():
             assert lock.left() > 34 - TOLERANCE
@@ -608,7 +611,7 @@ def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: Proxied
 
 
 def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: ProxiedDeployment, clock) -> None:
-    """In redsync issue 71, a renewal did not check its own duration."""
+    """Guards against redsync issue 71, where a renewal succeeded regardless of how long it took."""
     on_lost = LossRecorder()
     lock = make_renewed_lock(deployment, on_lost=on_lost, node_timeout=100)
     lock.acquire()
@@ -622,7 +625,7 @@ def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: ProxiedDepl
     clock(10.1)
     eventually(lambda: has_full_ttl(deployment), what="the servers have run it")
     assert lock.held
-    clock(VALIDITY - 10.1 - 3.4)  # in the last eighth of a lease it is too late for a renewal
+    clock(VALIDITY - 10.1 - 3.4)  # passes the renewal deadline, an eighth of the TTL before expiry
     assert on_lost.single_call() == (lease, UNANSWERED)
     assert on_lost.times_ns[0] < until
     clock(5)

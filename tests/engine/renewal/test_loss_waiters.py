@@ -37,7 +37,7 @@ def lock(valkey, options):
 
 
 def start_loss_waiter(lease, monkeypatch):
-    """A thread in ``lost.wait()`` that has made its last check before it sleeps."""
+    """Start a thread in ``lost.wait()``, and return once the thread is about to block."""
     has_checked = threading.Event()
     ends_before = type(lease).ends_before
 
@@ -55,7 +55,7 @@ def start_loss_waiter(lease, monkeypatch):
 def test_lease_loss_wakes_all_threads_in_lost_wait(lock, monkeypatch):
     waiters = [start_loss_waiter(lock.lease, monkeypatch) for _ in range(3)]
 
-    lock.lease.renewal.lose(GONE)  # like the watchdog, which has no reference to the lease
+    lock.lease.renewal.lose(GONE)  # reports the loss as the watchdog does, bypassing the Lease object
 
     assert [waiter.result() for waiter in waiters] == [True] * 3
 

@@ -75,7 +75,7 @@ class Contender:
         for monitor in self._monitors:
             for command, *arguments in monitor.seen():
                 if token in arguments:
-                    # A renewal may have been under way when the holder was stopped. It finds another token.
+                    # A renewal that was in flight at the stop is harmless, but a restore (SET NX) is not.
                     assert command != "SET" or "NX" not in arguments, arguments
         for url in self._urls:
             assert raw(url, "DEL", "name") == 1
@@ -157,7 +157,7 @@ def test_waiter_acquires_the_lock_within_a_ttl_after_the_holder_is_killed(
 ) -> None:
     """Renewal ends with the holder's process, so the lease expires."""
     urls = [node.url for node in valkeys][:size]
-    ttl = 2 * SLACK  # so long that a stall does not end the lease of a holder that is alive
+    ttl = 2 * SLACK  # long enough that a machine stall cannot make the live holder's lease expire
     with program(
         "pauses_and_clock_steps", "hold", urls=urls, engine_kind=engine_kind, timeout=ttl
     ) as process:
@@ -226,9 +226,9 @@ def test_lease_is_lost_after_a_suspend_longer_than_its_ttl(
         with pytest.raises(LockLost):
             lock.release()
         seen = [arguments for arguments in monitor.seen() if token in arguments]
-        # Neither renewed nor restored.
+        # The lost lease was neither renewed nor restored; both would use SET.
         assert not [arguments for arguments in seen if arguments[0] == "SET"], seen
-    eventually(lambda: raw(urls[0], "EXISTS", "name") == 0)  # the release has deleted it
+    eventually(lambda: raw(urls[0], "EXISTS", "name") == 0)  # the failed release still deletes the key
 
 
 # ---- the wall clock ----
@@ -296,7 +296,7 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
 def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
     engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path
 ) -> None:
-    """One hour forward, then two hours back: no lease, wait or renewal is affected."""
+    """The wall clock jumps one hour forward, then two hours back."""
     shift = tmp_path / "shift"
     shift.write_bytes(bytes(8))
     environment = {

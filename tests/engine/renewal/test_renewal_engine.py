@@ -76,7 +76,7 @@ def test_a_lease_is_renewed_when_a_third_of_it_is_over(
     wait_for_watchdog(five_node_engine)
     clock(1.2)
     lease.renewed(2)
-    assert renewal.started_ns >= renewed_ns + 9.5 * SECOND_NS  # a stall may put it in an earlier batch
+    assert renewal.started_ns >= renewed_ns + 9.5 * SECOND_NS  # batching may renew up to 0.5 s early
     assert (renewal.lost, renewal.failed, renewal.maybe_written) == (0, 0, 0b11111)
     assert not lease.is_notified()
 
@@ -107,7 +107,7 @@ def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
 
 
 def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock: Clock) -> None:
-    """Leases that are due within a twentieth of their length, at most half a second, are renewed too."""
+    """A lease is renewed early if its renewal is due within 5% of its TTL, or 0.5 s if that is shorter."""
     first, soon, later = [
         acquire_and_renew(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)
     ]
@@ -126,7 +126,7 @@ def test_raising_the_hold_limit_resumes_renewal(engine: Engine, clock: Clock) ->
     lease = acquire_and_renew(engine, held=LEASE - 1)
     clock(RENEWAL_DUE)
     wait_for_watchdog(engine)
-    assert lease.renewal.renewed == 0  # a renewal could not make the lease last longer
+    assert lease.renewal.renewed == 0  # the hold limit leaves no room to extend the lease
     lease.renewal.bound(_clock.now_ns() + 100 * SECOND_NS)
     lease.renewed(1)
     assert lease.left() > LEASE - 3
@@ -239,7 +239,7 @@ def test_shortest_unanswered_ttl_caps_the_validity_of_later_renewals(
     renewal.note(now, 30_000, now + 29 * SECOND_NS)
     assert renewal.valid_until_ns == now + 15 * SECOND_NS
     renewal.note_unanswered(9 * SECOND_NS)
-    for _ in range(5):  # the lease is not lost, although 9 s are less than a third of it
+    for _ in range(5):  # the lease survives, although its 9 s validity is below the usual renewal interval
         before = renewal.renewed
         clock(4)
         lease.granted(before + 1)

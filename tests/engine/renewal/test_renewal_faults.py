@@ -82,12 +82,12 @@ def test_a_renewal_restores_the_token_on_a_node_that_lost_it(
 def test_nodes_that_refused_the_acquire_get_the_token_in_an_early_renewal(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
-    """Otherwise one node failure could end a lease with a bare quorum, long before its first
-    regular renewal.
+    """Without the early renewal, a single node failure could end a lease that has only a bare quorum, long
+    before its first regular renewal.
     """
     for node in valkeys[0], valkeys[1]:
         raw(node, "SET", KEY, "foreign", "PX", 60_000)
-    # The quorum was faster than a refusal.
+    # Retry until both refusals arrive before the quorum of grants completes the acquire.
     while (lease := acquire_and_renew(engine)).votes.maybe_written != 0b11100:
         lease.renewal.stop()
         send_request(engine, RELEASE, TOKEN)
@@ -191,7 +191,9 @@ def test_node_that_grants_after_the_quorum_takes_part_in_the_first_renewal(
 
 @pytest.mark.slow
 def test_a_release_during_a_renewal_is_confirmed(engine_kind: str, valkeys: LocalNodes) -> None:
-    """A delete that is queued behind the renewal would not wait for the replies of the healthy nodes."""
+    """The release waits for the renewal's quorum first: a delete that is queued behind an unanswered renewal
+    returns without confirmation, even from healthy nodes.
+    """
     lock = redbolt.RedLock(
         [node.url for node in valkeys], "name", timeout=3 * SLACK, renew=True, thread_local=False,
         node_timeout=REQUEST_TIMEOUT * SLACK, engine=engine_kind,
@@ -288,7 +290,7 @@ def test_a_missing_token_is_not_restored_without_a_quorum(
     for proxy in proxies[1:3]:
         proxy.accept()
     lease.renewed(2)
-    # Advancing the clock first would make the restore overdue, and it would be undone.
+    # Do not advance the clock before this check: the restore would time out and be undone.
     assert_renewed_everywhere(valkeys)
     assert lease.renewal.lost == 0
 
@@ -383,7 +385,7 @@ def test_failed_renewals_are_retried_and_counted(engine_of, clock: Clock, error_
 
 @pytest.mark.timing
 def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, clock: Clock) -> None:
-    """A renewal without a reply may be executed after any later one."""
+    """The server may still execute the unanswered renewal after a later one, and so shorten the key's TTL."""
     silent = True
 
     def reply_to_set(argv: Argv) -> bytes | None:
@@ -392,7 +394,7 @@ def test_an_unanswered_renewal_limits_the_validity_of_later_renewals(engine_of, 
     with ScriptedNode(answer=by_command(SET=reply_to_set, EVALSHA=OK, EVAL=OK)) as node:
         with timing_check():
             lease = acquire_and_renew(engine_of(node.url), limit=0.2, held=32)
-        clock(15)  # 17 s are left
+        clock(15)  # 17 s of the hold limit are left, so the unanswered renewal carries a 17 s TTL
         eventually(lambda: lease.renewal.failed >= 1)
         silent = False
         node.peers[-1].hang_up()
@@ -430,7 +432,9 @@ def test_an_unresponsive_node_gets_no_further_renewals(engine_of, clock: Clock) 
 
 
 def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -> None:
-    """One node votes no after the others voted yes: first in time, then after the node timeout."""
+    """A node reports the token missing after the quorum has renewed it. The token is restored if that reply
+    arrives within the node timeout, but not if it arrives later.
+    """
     proceed = threading.Event()
 
     def reply_to_set(argv: Argv) -> bytes | Step:
@@ -507,7 +511,7 @@ def test_renewal_reply_read_after_expiry_does_not_revive_the_lease(
         lease = acquire_and_renew(engine_of(node.url), limit=60.0)
         clock(RENEWAL_DUE)
         assert arrived.wait(5 * SLACK)
-        _clock._offset_ns += int(LEASE * 1e9)  # does not wake any thread
+        _clock._offset_ns += int(LEASE * 1e9)  # advances the clock without waking the watchdog
         proceed.set()
         assert lease.lost() == UNANSWERED
         assert (lease.renewal.renewed, lease.renewal.valid_until_ns) == (0, 0)
@@ -517,7 +521,7 @@ def test_renewal_reply_read_after_expiry_does_not_revive_the_lease(
 
 
 def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kind: str) -> None:
-    """The connection ends before the reply. The node gets a delete first, and after that the token again."""
+    """The connection drops before the restore is answered. The node gets an undo before the next restore."""
     lost = True
 
     def reply_to_set(argv: Argv) -> bytes | Step | None:
@@ -537,7 +541,7 @@ def test_a_restore_without_a_reply_is_undone(engine_of, clock: Clock, engine_kin
         lease.renewed(1)
         eventually(lambda: not lost)
         times = 1
-        # Until reconnected.
+        # Keep renewing until the node has reconnected and received a second restore.
         while len([command for command in node.received("SET") if b"NX" in command.argv]) < 3:
             times += 1
             assert times < 20

@@ -49,7 +49,7 @@ def engine_of(*targets: Any) -> Engine:
 
 @contextmanager
 def python_process(text: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
-    """Run a Python program, with these arguments in ``given``. It is killed at the end of the block."""
+    """Run a Python program that gets ``arguments`` in its variable ``given``, and kill it on exit."""
     head = "import json, sys\ngiven = json.loads(sys.argv[1])\n"
     command = [sys.executable, "-c", head + text, json.dumps(arguments)]
     with subprocess.Popen(
@@ -133,7 +133,7 @@ def test_renewal_needs_no_python_thread(valkey: LocalNode) -> None:
 
 
 def non_python_threads() -> list[str]:
-    """The ids of the threads that Python does not know."""
+    """Return the IDs of this process's threads that the `threading` module does not know."""
     known = {str(thread.native_id) for thread in threading.enumerate()}
     return [thread for thread in os.listdir("/proc/self/task") if thread not in known]
 
@@ -149,7 +149,7 @@ def test_watchdog_is_woken_only_if_a_renewal_becomes_the_earliest_due(valkeys: L
     engine = engine_of(*valkeys)
     first = acquire_and_renew(engine)
     last = acquire_and_renew(engine, b"another")
-    threads = non_python_threads()  # the watchdog is one of them
+    threads = non_python_threads()  # includes the native watchdog thread
     started = sum(map(voluntary_switches, threads))
     now, arguments = _clock.now_ns(), (b"key", b"token", Settings(30_000, 3, 0, SECOND_NS))
     for _ in range(30_000):
@@ -176,7 +176,9 @@ def armed_timers() -> dict[int, int]:
 
 @needs_proc
 def test_the_watchdog_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
-    """After a suspend, the timerfd expires, but a poll timeout would not. Each run rearms the timer."""
+    """A timerfd counts suspended time, unlike a poll timeout. The test forces the timer to expire, and checks
+    that the watchdog wakes up and rearms it.
+    """
     lease = acquire_and_renew(engine_of(valkey))
     [(timer, clock_id)] = eventually(armed_timers).items()
     assert clock_id == time.CLOCK_BOOTTIME
@@ -301,7 +303,7 @@ def test_ten_thousand_leases_use_little_memory_and_leak_none(valkey: LocalNode) 
     before = resident_bytes()
     for _ in range(10):
         create_and_drop()
-    # A quarter of the memory that the leases have used.
+    # Allow 100 bytes of growth per lease, a quarter of what a leaked lease would use.
     assert resident_bytes() - before < 10 * lease_count * 100
 
 
@@ -316,7 +318,7 @@ def test_the_wake_event_lives_as_long_as_the_renewal(valkey: LocalNode, clock: C
 
 
 def test_engine_referenced_only_by_its_renewal_keeps_renewing(valkeys: LocalNodes, clock: Clock) -> None:
-    """The engine renews, and closes its connections when it is freed, as `tests.conftest` checks."""
+    """The leak check in `tests.conftest` also verifies that the freed engine closes its connections."""
     engine = _core.Engine(tuple(redbolt.Node.from_url(node.url) for node in valkeys))
     lease = acquire_and_renew(engine)
     renewal = lease.renewal
@@ -393,7 +395,7 @@ def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: Loca
         for lease in batch:
             time.sleep(random.random() * max(0.0, ends - time.monotonic()) / 20)
             lease.renewal.stop()
-            # May be queued behind a renewal, without a vote.
+            # The result is not checked: a release that is queued behind a renewal gets no vote.
             send_request(engine, RELEASE, lease.token, key=lease.key)
         return [lease.token for lease in batch]
 
@@ -432,7 +434,7 @@ def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: Loca
 def test_renewals_beyond_the_backlog_limit_wait_instead_of_failing(valkeys: LocalNodes, clock: Clock) -> None:
     """Too many renewals are due at once for one connection: the rest waits, and does not fail."""
     engine = engine_of(valkeys[0], valkeys[1], valkeys[2])
-    # A megabyte.
+    # The 250 keys of 4 kB add up to 1 MB of renewal commands.
     leases = [acquire_and_renew(engine, b"%04d" % index + bytes(4000), None) for index in range(250)]
     clock(RENEWAL_DUE)
     for lease in leases:
@@ -442,7 +444,7 @@ def test_renewals_beyond_the_backlog_limit_wait_instead_of_failing(valkeys: Loca
 
 @pytest.mark.slow
 def test_renewal_methods_do_not_deadlock_when_called_from_many_threads(valkeys: LocalNodes) -> None:
-    """No thread holds a mutex that the watchdog needs while it waits for the GIL, or the other way round."""
+    """Guards against a lock-order inversion between the GIL and the watchdog's mutexes."""
     engine = engine_of(*valkeys)
     leases = [acquire_and_renew(engine, b"key:%d" % index, None, lease=2.0 * SLACK) for index in range(200)]
     until_ns = _clock.now_ns() + int(1.5 * SLACK * SECOND_NS)
@@ -511,7 +513,7 @@ def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalN
         (ValueError, {"renew": REENTRANT_SET_COUNT}),  # needs one more argument
         (ValueError, {"restore": REENTRANT_HAND_OFF}),
         (ValueError, {"restore": HAND_OFF}),
-        (ValueError, {"restore": EXTEND}),  # does not acquire: nothing would undo it
+        (ValueError, {"restore": EXTEND}),  # not an acquire command, so it has no undo
         (TypeError, {"key": None}),
         (TypeError, {"token": "text"}),
         (TypeError, {"wake_event": object()}),

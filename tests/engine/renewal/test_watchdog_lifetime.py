@@ -61,7 +61,7 @@ def test_close_stops_renewals_and_then_the_watchdog_thread(engine_kind: str, val
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
     eventually(lambda: not watchdog_thread_ids(engine_kind), 0.9, "it ends at once")
-    assert raw(valkey, "PTTL", "name") > 0  # the lease ends by itself
+    assert raw(valkey, "PTTL", "name") > 0  # close() leaves the key to expire
     with redbolt.Lock(valkey.url, "another", engine=engine_kind) as again:
         assert again.held
 

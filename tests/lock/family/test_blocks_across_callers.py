@@ -12,7 +12,7 @@ import redbolt.asyncio
 
 
 def enter_in_thread(lock, style):
-    """Begin a block, and return the function that ends it."""
+    """Enter the lock's context manager, and return a function that exits it."""
 
     @contextmanager
     def generator():

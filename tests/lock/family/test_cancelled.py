@@ -71,7 +71,9 @@ async def cancel_after(task: asyncio.Task[Any], iterations: int) -> Any:
 async def test_cancelled_multi_lock_release_still_frees_all_members(
     engine_kind: str, valkey: LocalNode, names: str
 ) -> None:
-    """The cancellation comes at every step. With more than six names, each member is released separately."""
+    """The task is cancelled at each step of the release. With more than six names, each member is released
+    separately.
+    """
     r = redbolt.asyncio.connect(valkey.url, engine=engine_kind, node_timeout=2)
 
     async def hold() -> None:

@@ -80,7 +80,9 @@ def test_timed_out_waiter_leaves_the_queue(actors: Actors, clock) -> None:
 
 @pytest.mark.slow
 def test_dead_first_waiter_is_skipped_three_seconds_after_the_release(actors: Actors) -> None:
-    """A Redisson client is first in the queue and never acquires. It gets 3 seconds from the release."""
+    """A Redisson client is first in the queue and never acquires, so its entry expires 3 seconds after the
+    release.
+    """
     lock, one, two = actors.lock("FairLock"), actors.new(), actors.new()
     one.do(lock.acquire)
     actors.ask("RPUSH", QUEUE, REDISSON_OWNER)

@@ -1,4 +1,4 @@
-"""FencedLock, and `connect`, which makes all types of locks."""
+"""Tests of FencedLock, and of `connect`, the factory for all lock types."""
 
 from __future__ import annotations
 

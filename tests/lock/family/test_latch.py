@@ -52,7 +52,7 @@ def test_latch_is_open_if_redisson_stored_a_count_of_zero(actors: Actors) -> Non
 
 
 def test_latch_counts_exactly_at_the_int64_maximum(actors: Actors) -> None:
-    """Lua numbers are exact only up to 2 ** 53."""
+    """The script must not convert the count to a Lua number, which is exact only up to 2 ** 53."""
     latch, actor = actors.latch(), actors.new()
     assert actor.do(lambda: latch.set_count((1 << 63) - 1))
     assert actor.do(latch.count_down) == (1 << 63) - 2

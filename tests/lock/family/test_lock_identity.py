@@ -1,4 +1,4 @@
-"""The same servers and name are the same lock, whatever the other settings of the clients."""
+"""A lock is identified by its servers and its name, regardless of the clients' other settings."""
 
 from __future__ import annotations
 
@@ -70,7 +70,9 @@ def test_reentry_works_through_a_client_with_other_settings(engine_kind, valkey,
 def test_all_commands_use_the_client_that_has_acquired_the_lock(
     engine_kind, valkey, module, make, unprivileged_user
 ):
-    """On two connections, commands could be reordered. The second client has no permissions at all."""
+    """Commands on two connections could be reordered. The second client has no permissions, so any command
+    sent through it would fail.
+    """
 
     async def main():
         outer = make(module, valkey.url, engine=engine_kind, timeout=10)

@@ -19,7 +19,7 @@ from tests.support.twemproxy import sharding_proxy
 
 
 def make_multi_lock(actors: Actors, *locks: Any, **options: Any) -> Any:
-    """A multi-lock; a name stands for a plain lock."""
+    """Create a MultiLock. A string argument becomes a plain `Lock` with that name."""
     members = [actors.lock("Lock", name=lock) if isinstance(lock, str) else lock for lock in locks]
     module: Any = redbolt if actors.api == "threads" else redbolt.asyncio
     return module.MultiLock(*members, **options)
@@ -34,7 +34,7 @@ def script_calls(actors: Actors) -> int:
 def test_uncontended_multi_lock_uses_one_command_per_acquire_and_release(any_server_actors: Actors) -> None:
     lock, actor = make_multi_lock(any_server_actors, "b", "a", "c"), any_server_actors.new()
     actor.do(lock.acquire)
-    actor.do(lock.release)  # the server knows the scripts now
+    actor.do(lock.release)  # this warm-up loads the scripts into the server
     any_server_actors.ask("CONFIG", "RESETSTAT")
     actor.do(lock.acquire)
     assert script_calls(any_server_actors) == 1
@@ -192,7 +192,7 @@ def test_multi_lock_rejects_invalid_members_and_unknown_attributes(
         redbolt.MultiLock(lock, "b")
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(AttributeError):
-            module.MultiLock(module.Lock(url, "a", engine=engine_kind)).bloking = False  # misspelt
+            module.MultiLock(module.Lock(url, "a", engine=engine_kind)).bloking = False  # deliberate typo
 
 
 @pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock"])

@@ -129,7 +129,8 @@ def exercise_lock(url: str, lock_type: str, engine_kind: str, waiting: str | Non
             no_local_queue = (
                 {"local_queue": False} if lock_type in ("Lock", "ReentrantLock", "FencedLock") else {}
             )
-            waiter = getattr(redbolt, lock_type)(url, "name", **options, **no_local_queue)  # asks the server
+            # The waiter must wait on the server, not in the holder's local queue.
+            waiter = getattr(redbolt, lock_type)(url, "name", **options, **no_local_queue)
             other = waiter.read if lock_type == "ReadWriteLock" else waiter
             thread = threading.Thread(target=lambda: other.acquire() and other.release())
             thread.start()
@@ -162,7 +163,9 @@ def exercise_rare_paths(lock_type: str, lock: Any, other: Any, node: LocalNode) 
         raw(node, "ZADD", "redisson_lock_timeout:{name}", 1e13, "a client of Redisson")
 
         def time_out_waiter() -> bool:
-            """A fair waiter leaves the queue in the background, and a stalled one never joins it."""
+            """Let a waiter time out. For a FairLock, return whether the server has run ``LREM``: the waiter
+            leaves the queue in the background, and may time out before it joins.
+            """
             InBackground(lambda: other.acquire(blocking_timeout=0.1)).result()
             return lock_type != "FairLock" or "cmdstat_lrem" in raw(node, "INFO", "commandstats")
 
@@ -180,7 +183,7 @@ def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]
             used |= {name.removeprefix("cmdstat_") for name in raw(node, "INFO", "commandstats")}
         redbolt.close()
     if "eval" in used:
-        used.add("evalsha")  # for the later calls of that script on a connection
+        used.add("evalsha")  # a connection uses EVALSHA after its first EVAL of a script
     return used
 
 

@@ -13,13 +13,13 @@ from tests.support.resp import error
 CALLS = {
     "count_down": ("CountDownLatch", lambda latch: latch.count_down(), b"4"),
     "release": ("PlainSemaphore", lambda permits: permits.release(), b"6"),
-    # The acquire is undone.
+    # The failed acquire is undone, so the counter returns to 5.
     "acquire": ("PlainSemaphore", lambda permits: permits.acquire(blocking=False), b"5"),
 }
 
 
 class FailingProxy(Proxy):
-    """Replaces the reply to the first script that its server runs."""
+    """A proxy that replaces the first successful script reply with an error."""
 
     has_failed = False
 
@@ -42,7 +42,7 @@ def test_counter_update_is_not_applied_twice_after_a_proxy_error(engine_kind, va
         direct, proxied = Actors(api, engine_kind, valkey), Actors(api, engine_kind, proxy)
         do = direct.new().do
         raw(valkey, "SET", "name", 5)
-        do(lambda: call(direct.latch(kind)))  # the server has the script now
+        do(lambda: call(direct.latch(kind)))  # load the script into the server
         raw(valkey, "SET", "name", 5)
         with pytest.raises(NodesUnavailable, match="backend failed"):
             do(lambda: call(proxied.latch(kind)))
@@ -55,7 +55,7 @@ def test_compat_extend_is_not_applied_twice_after_a_proxy_error(engine_kind, val
     with FailingProxy(valkey) as proxy, Redis.from_url(valkey.url) as direct:
         first = Lock(direct, "other", 100)
         assert first.acquire()
-        assert first.extend(100)  # the server has the script now
+        assert first.extend(100)  # load the script into the server
         lock = Lock(Redis.from_url(proxy.url, protocol=2), "name", 100)
         assert lock.acquire()
         with pytest.raises(ResponseError, match="backend failed"):

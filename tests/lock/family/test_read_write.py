@@ -219,7 +219,9 @@ def test_key_ttl_follows_the_longest_reader_lease(actors: Actors) -> None:
 
 
 def test_last_live_reader_removes_dead_readers_on_release(any_server_actors: Actors) -> None:
-    """This also works if the server's clock advanced while the script set the reader's lease."""
+    """Dead readers are removed even if the server's clock advanced while the script set the live reader's
+    lease.
+    """
     lock, actor = any_server_actors.lock("ReadWriteLock", 60), any_server_actors.new()
     any_server_actors.ask("HSET", "name", "mode", "read", "dead:1", 1)
     any_server_actors.ask("PEXPIRE", "name", 1000)

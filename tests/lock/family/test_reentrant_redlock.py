@@ -26,7 +26,7 @@ def make_lock(nodes: LocalNodes, engine_kind: str, module: Any = redbolt, **opti
 def test_reentrant_redlock_can_be_reentered_with_a_minority_of_nodes_down(
     engine_kind: str, valkeys: LocalNodes
 ) -> None:
-    for node in valkeys:  # the native engine does not retry an acquire after a late NOSCRIPT
+    for node in valkeys:  # preload the script: the native engine does not retry after a late NOSCRIPT
         raw(node, "SCRIPT", "LOAD", REENTRANT_ACQUIRE.variants[-1][1])
     lock = make_lock(valkeys, engine_kind, timeout=10)
     with lock:

@@ -1,4 +1,4 @@
-"""A blocking reentrant lock warns when tasks or requests that share a thread are inside it together."""
+"""A synchronous reentrant lock warns when several tasks or requests on one thread hold it at once."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_concurrent_tasks_acquiring_a_sync_lock_warn_once(make_lock, warning_cou
         await asyncio.sleep(0)
         make_lock().release()
 
-    acquire_nested(make_lock)  # both tasks inherit whatever this leaves in the context
+    acquire_nested(make_lock)  # both tasks inherit any context variables that this call sets
     run_concurrently(request, request)
     assert warning_count() == 1
 

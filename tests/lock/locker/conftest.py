@@ -13,7 +13,7 @@ from tests.support.clients import urls_of
 
 @pytest.fixture(params=STYLES)
 def style(request: pytest.FixtureRequest, actors) -> partial[Locks]:
-    """Each API style: `Locker`, and `RedLock` as a manager."""
+    """Run the test with each API style: `Locker`, and a `RedLock` without a name (manager style)."""
     return partial(STYLES[request.param], classes=actors.classes)
 
 

@@ -42,7 +42,7 @@ class Locks(Protocol):
 
 
 class LockerStyle:
-    """A `Locker`, on one node or on a sequence of them."""
+    """Adapts a `Locker` on one or more nodes to the `Locks` interface."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class LockerStyle:
 
 
 class ManagerStyle:
-    """A `RedLock` without a name."""
+    """Adapts a `RedLock` without a name to the `Locks` interface."""
 
     def __init__(
         self,

@@ -114,7 +114,7 @@ def test_a_wrong_token_changes_nothing(locks: Locks, servers: list[LocalNode]) -
         assert locks.extend("key", wrong, 10) is False
     assert locks.release("another key", token) is False
     assert locks.extend("another key", token, 60_000) is False
-    assert locks.acquire("key") is None  # all connections have executed the earlier commands
+    assert locks.acquire("key") is None  # this round trip waits for the earlier commands to execute
     assert key_states(servers) == before
     expect_all_reply(servers, 1, "DBSIZE")
     assert locks.release("key", token) is True

@@ -64,7 +64,8 @@ def test_all_operations_work_with_a_minority_of_nodes_down(
 def test_each_call_raises_an_error_without_a_majority(
     style, actors: Actors, engine_kind: str, servers: list[LocalNode], backoffs: list[float]
 ) -> None:
-    # A recorded backoff is instant; a short one may be skipped.
+    # A short backoff may be skipped, so threads use a long delay, which the `backoffs` fixture records
+    # without sleeping.
     delay = 5 if actors.api == "threads" else 0.01
     locks = style(urls_of(servers), engine_kind, tries=3, delay=delay)
     token = acquire_on_all(locks, servers)
@@ -181,7 +182,9 @@ def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_k
 def interrupt_points(
     prepare: Callable[[str], Any], operation: Callable[[str, Any], object], max_engine_points: int
 ) -> list[Instruction]:
-    """Return the instructions that the second call executes, sampling those inside the pure engine."""
+    """Return the instructions at which to interrupt the operation: all outside the pure engine, and a random
+    sample inside it.
+    """
     for number in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
         key = f"first {number}"
         prepared = prepare(key)
@@ -282,7 +285,7 @@ def test_an_exception_in_a_signal_handler_ends_acquire_at_once(
             signal.setitimer(signal.ITIMER_REAL, 0.03)
             with pytest.raises(Interrupted):
                 locks.acquire("key", 60_000)
-            # Well before the 60 s backoff or the 30 s node timeout ends.
+            # The call ends well before the 60 s backoff or the 30 s node timeout would.
             assert time.monotonic() - interrupted_at < 5 * SLACK
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)

@@ -46,8 +46,9 @@ class LockServers:
         )
 
     def refusals(self) -> int:
-        """How many waiting acquires were refused since the last ``CONFIG RESETSTAT``. Each sends ``TYPE``
-        once; a waiter in the same local queue as the holder sends it after a short delay.
+        """Return how many blocking acquires were refused since the last ``CONFIG RESETSTAT``.
+
+        Each refused waiter sends ``TYPE`` once, after a short delay if it shares the holder's local queue.
         """
         return int(raw(self.nodes[0], "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
 
@@ -56,7 +57,7 @@ class LockServers:
         self.expect_reply(value, "GET", key)
 
     def token(self, lock: redbolt.Lock) -> bytes:
-        """The token of the lock's lease, which all servers have."""
+        """Wait until all servers store the lock's token, and return the token."""
         assert lock.lease is not None
         self.expect_value(lock.lease.token, lock.lease.key.decode())
         return lock.lease.token

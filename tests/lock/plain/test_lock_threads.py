@@ -77,7 +77,7 @@ def test_any_thread_can_extend_and_release_if_thread_local_is_false(servers: Loc
     assert lock.left() > 25
     assert (
         run_in_other_thread(lambda: lock.acquire(blocking=False)) is False
-    )  # the other thread did not acquire the lock
+    )  # the lease is shared, but a second acquire still fails
     assert lock.owned()
     with pytest.raises(LockError, match="already"):
         lock.acquire()
@@ -94,7 +94,7 @@ def test_failed_acquire_keeps_other_threads_lease_if_thread_local_is_false(
     engine_kind: str, valkey: LocalNode, background: ThreadPoolExecutor, operation: str
 ) -> None:
     servers = LockServers([valkey], engine_kind)
-    retry = redbolt.Retry(delay=60)  # the waiter tries too late, and no thread hands it the lock
+    retry = redbolt.Retry(delay=60)  # the long backoff keeps the waiter from finding the lock free
     lock = servers.lock(thread_local=False, retry=retry, local_queue=False, waiting="polling")
     lock.acquire()
     raw(valkey, "CONFIG", "RESETSTAT")

@@ -32,11 +32,12 @@ def make_lock(actors, proxies, valkeys):
     def make(kind="RedLock", name="name", **options):
         return getattr(actors.classes, kind)(urls_of(proxies), name, engine=actors.engine_kind, **options)
 
-    # Use another name: after many holds a lock yields, which takes part of its next acquire's timeout.
+    # Warm up under another name: after many holds, a lock yields to other processes, which uses up part of
+    # its next acquire's timeout.
     for _ in range(40):
         with make(name="warm-up"):
             pass
-    # Read the late replies, whose short timeout would otherwise expire in the test.
+    # Wait for all three servers, so that no warm-up reply is still pending and times out during the test.
     with make(name="warm-up", quorum=3):
         pass
     wait_for_writes(list(valkeys)[:3])

@@ -1,5 +1,7 @@
-"""An address that always leads to the primary. After a failover new connections reach the new primary, and
-open ones stay with the old one, which has become a replica.
+"""Locks behind an endpoint that always resolves to the current primary.
+
+After a failover, new connections reach the new primary. Open connections stay with the old primary, which is
+now a replica.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ NAME = "name"
 
 
 class PrimaryEndpoint(Middlebox):
-    """An address in front of a primary and its successor."""
+    """A proxy that forwards each new connection to the current primary."""
 
     def __init__(self, old: LocalNode, new: LocalNode) -> None:
         super().__init__(old)
@@ -159,7 +161,7 @@ SERVER_STATE_ERRORS = [
 def test_server_state_error_is_retried_once_on_new_connection(
     engine_of: Callable[..., Any], text: str
 ) -> None:
-    """The command is sent again on a new connection. If the reply is the same there, it is reported."""
+    """If the retry on the new connection gets the same error, the node's vote is a fault."""
     replies = [OK, error(text), OK, error(text), error(text)]
     for expected in with_new_engines([[YES, YES], [YES, FAULT]]):
         remaining_replies = iter(replies[:3] if expected[1] == YES else [OK, *replies[3:]])
@@ -167,7 +169,7 @@ def test_server_state_error_is_retried_once_on_new_connection(
             engine = engine_of(node.url)
             votes = attempt(engine)
             assert node_votes(votes) == [YES]
-            time.sleep(0.11)  # the minimum time between two connects
+            time.sleep(0.11)  # wait out the minimum interval between connection attempts
             votes = attempt(engine)
             assert node_votes(votes) == expected[1:]
             assert causes(votes) == [""] if expected[1] == YES else [text]

@@ -30,7 +30,9 @@ RETIRE_AFTER = 9  # seconds after which a silent connection is retired: over fou
 
 @pytest.fixture
 def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
-    """Three nodes. The last one executes the first SET, and then that connection stays silent."""
+    """Proxies for three nodes. The third drops the reply to the first SET, and that connection then stays
+    silent.
+    """
     with ExitStack() as stack:
         fault_proxies = [stack.enter_context(FaultProxy(node)) for node in list(valkeys)[:3]]
         fault_proxies[2].drop_reply("SET")
@@ -58,7 +60,7 @@ def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clo
         wait_for_renewal(lock, 1)
     proxies[0].refuse()
     proxies[0].reset_connections()
-    expires_in = lock.left() + 0.5  # the first node's key, which cannot be renewed any more
+    expires_in = lock.left() + 0.5  # when the key expires on the unreachable first node
     clock(10.2)
     if how == "renewal":
         eventually(lambda: lease_of(lock).renewal.failed or lock.left() > 28)
@@ -66,7 +68,7 @@ def test_late_undo_cannot_produce_two_holders(engine_kind, valkeys, proxies, clo
         with pytest.raises(redbolt.NodesUnavailable):
             lock.reacquire()
 
-    proxies[2].clear_faults()  # the silent connection ends, and its undo follows
+    proxies[2].clear_faults()  # closing the silent connection triggers another undo
     eventually(lambda: not raw(last, "EXISTS", KEY))
     clock(expires_in - 10.2)
     raw(first, "DEL", KEY)
@@ -102,7 +104,7 @@ def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
     retire_the_silent_connection(engine, proxies, servers[2], clock)
     for server in servers:
         raw(server, "MSET", KEY, TOKEN, "other", TOKEN)
-    eventually(lambda: extend(engine, b"other") == GRANTED)  # a MultiLock has one token for all its keys
+    eventually(lambda: extend(engine, b"other") == GRANTED)  # the same token under another key is unaffected
     assert extend(engine, KEY) == UNDECIDED
 
     proxies[2].clear_faults()
@@ -115,7 +117,7 @@ def test_node_with_pending_undo_does_not_count_toward_extend_quorum(
 def test_node_with_unanswered_delete_does_not_count_toward_extend_quorum(
     engine_of, valkeys, proxies, clock
 ) -> None:
-    """Such a delete may follow a granted lock's write that the node rejected as an unknown command."""
+    """A held lock can have a pending delete if one node rejected its write as an unknown command."""
     proxies[2].clear_faults()
     engine, servers = engine_of(*(proxy.url for proxy in proxies)), list(valkeys)[:3]
     assert attempt(engine, lease=60, quorum=3).verdict == GRANTED
@@ -135,7 +137,7 @@ def test_undo_precedes_renewal_when_only_renewal_connection_is_left(
     """Only the renewal connection is left, and the node accepts no new connection."""
     proxies[2].clear_faults()
     engine = engine_of(*(proxy.url for proxy in proxies))
-    # So short that the connection is not probed as an idle one.
+    # The short lease keeps the renewal connection from being probed as idle.
     renewed_lease = acquire_and_renew(engine, lease=4.5)
     clock(1.55)
     renewed_lease.granted(1)
@@ -203,7 +205,9 @@ class SlowNode:
 def test_extend_vote_is_discarded_if_late_error_reply_triggers_delete(
     engine_of, valkeys, late_error, on_loop
 ) -> None:
-    """The node confirms the extension, and then gets the delete. The lease would have no quorum."""
+    """The node confirms the extension but then receives the delete, so counting its vote would give a false
+    quorum.
+    """
     slow, servers, limit_ns = SlowNode(), list(valkeys)[:2], int(LONG_NODE_TIMEOUT * 1e9)
 
     async def main() -> None:

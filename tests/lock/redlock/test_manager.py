@@ -63,7 +63,7 @@ def servers(request: pytest.FixtureRequest, valkeys: LocalNodes) -> list[LocalNo
 
 @pytest.fixture
 def manager(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
-    """A manager on these servers."""
+    """A `RedLock` without a name, on the ``servers`` fixture."""
     return actors.classes.RedLock(
         urls_of(servers), retry_delay=0.001, node_timeout=NODE_TIMEOUT, engine=engine_kind
     )
@@ -71,7 +71,7 @@ def manager(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLo
 
 @pytest.fixture
 def named_lock(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> RedLock:
-    """A lock with a name and a lease of ten seconds, on these servers."""
+    """A named `RedLock` with a ten-second lease, on the ``servers`` fixture."""
     return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=NODE_TIMEOUT, engine=engine_kind)
 
 
@@ -217,7 +217,7 @@ def test_ttl_ms_is_sent_as_key_ttl(engine_kind: str) -> None:
             if ttl_ms > 3:
                 manager.lock("order:1", ttl_ms)
             else:
-                with suppress(NodesUnavailable):  # so short that it may have expired when the reply arrives
+                with suppress(NodesUnavailable):  # a 3 ms lease may expire before the reply arrives
                     manager.lock("order:1", ttl_ms)
             assert node.received("SET")[-1].argv[3:] == (b"NX", b"PX", b"%d" % ttl_ms)
         manager.extend("order:1", "token", 777)
@@ -509,7 +509,7 @@ def test_invalid_constructor_arguments_are_rejected(unused_node: ScriptedNode) -
         (None, TypeError), (1, TypeError), ("\ud800", ValueError), ("x" * 65_537, ValueError),
     ]  # fmt: skip
     for value, error in prefixes:
-        assert "prefix" in error_message(error, RedLock, nodes, prefix=value)  # also without a name
+        assert "prefix" in error_message(error, RedLock, nodes, prefix=value)  # validated even without a name
     for value in (0, 2, True, "1"):
         error_message(ValueError if type(value) is int else TypeError, RedLock, nodes, quorum=value)
     error_message(ValueError, RedLock, [])

@@ -29,7 +29,7 @@ NAME = "name"
 def faulty_nodes(
     request: pytest.FixtureRequest, engine_kind: str, api: str, fault: str, valkeys: LocalNodes
 ) -> Iterator[FaultyNodes]:
-    """A lock's nodes with open connections, before some of them fail."""
+    """A lock's nodes, already connected. ``start_fault()`` makes some of them fail."""
     node_count, faulty_count = NODE_COUNTS[request.param]
     with FaultyNodes(valkeys, node_count, faulty_count, fault, engine_kind, api == "tasks") as setup:
         setup.warm_up()
@@ -37,7 +37,7 @@ def faulty_nodes(
 
 
 def check_causes(faulty_nodes: FaultyNodes, error: NodesUnavailable) -> None:
-    """Each cause belongs to a node that failed, and there are enough of them to explain the error."""
+    """Check that the error lists only faulty nodes, and enough of them to prevent a quorum."""
     assert set(error.causes) <= faulty_nodes.addresses()
     assert len(error.causes) >= faulty_nodes.node_count - faulty_nodes.quorum + 1
     assert all(error.causes.values())
@@ -82,7 +82,9 @@ def test_acquire_under_fault_succeeds_with_quorum_or_raises_and_leaves_no_key(
 
 @pytest.mark.timing
 def test_extend_under_fault_lengthens_lease_only_with_quorum(faulty_nodes: FaultyNodes) -> None:
-    """A quorum sets the new TTL. Otherwise the old one stays, or the lock is known to be lost."""
+    """Without a quorum, the lease keeps its old expiry, or is lost if a majority of the nodes lost
+    the key.
+    """
     lock = faulty_nodes.lock(NAME, timeout=10)
     assert lock.acquire()
     before = lock.left()

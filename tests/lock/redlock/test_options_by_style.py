@@ -28,7 +28,7 @@ def _reset_warnings() -> None:
 
 
 def warned_options(caplog: pytest.LogCaptureFixture) -> list[str]:
-    """The option with which each warning begins."""
+    """Return the option names from the logged "has no effect" warnings."""
     return [message.split()[0] for message in caplog.messages if "has no effect" in message]
 
 

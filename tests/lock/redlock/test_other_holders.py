@@ -1,4 +1,6 @@
-"""While nodes fail, keys of other clients are never changed, and "taken" differs from "unknown"."""
+"""Under node faults, a lock never changes another client's key, and distinguishes a held lock from an unknown
+state.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,7 @@ class OtherClientsKey:
 
 @pytest.mark.timing
 def test_acquire_returns_false_if_a_quorum_holds_another_token(faulty_nodes: FaultyNodes) -> None:
-    """This holds for any number of other nodes that fail."""
+    """Three of five nodes refuse, so faults on the other two do not change the result."""
     foreign = OtherClientsKey(faulty_nodes.good)
     lock = faulty_nodes.lock(NAME)
     faulty_nodes.start_fault()
@@ -200,7 +202,7 @@ def test_acquire_raises_if_at_least_half_of_nodes_are_down(
 
 
 def test_mutual_exclusion_holds_while_nodes_pause_and_resume(engine_kind: str, valkeys: LocalNodes) -> None:
-    """Nodes are paused and resumed one after another. Each holder checks that there is no other one."""
+    """Nodes are paused and resumed one after another. Each holder checks that it is the only holder."""
     with FaultyNodes(valkeys, 5, 0, "paused", engine_kind) as faulty_nodes:
         inside: list[int] = []
         violations: list[str] = []

@@ -1,4 +1,6 @@
-"""Servers that lose their locks in a restart: with ``restart_grace`` they can refuse, but not grant."""
+"""A restarted server may have lost its keys, so during ``restart_grace`` it can refuse a lock but not grant
+one.
+"""
 
 from __future__ import annotations
 
@@ -160,15 +162,15 @@ def test_acquire_raises_if_server_does_not_report_uptime(engine_kind: str, valke
 
 @pytest.mark.parametrize("uptime", [b":-5\r\n", b":0\r\n", b":10\r\n", b":9223372036854775807\r\n"])
 def test_restart_grace_uses_reported_uptime_minus_one_second(engine_kind: str, clock, uptime: bytes) -> None:
-    """The server reports whole seconds."""
+    """The server reports its uptime in whole seconds, so the value may be up to a second too high."""
     with ScriptedNode(answer=lambda argv: reply_with_uptime(argv, uptime), background=handshake) as scripted:
         lock = redbolt.Lock(scripted.url, NAME, 10, engine=engine_kind, restart_grace=10, blocking=False)
         if len(uptime) < 8:
             with pytest.raises(NodesUnavailable, match=WITHIN_GRACE_MESSAGE):
                 lock.acquire()
-            lock.locked()  # so that the undo has been answered
-            clock(0.1 if uptime == b":10\r\n" else 10.1)  # real time passes as well
-            if uptime != b":10\r\n":  # otherwise a slow machine may have used up the rest
+            lock.locked()  # this round trip waits for the undo's reply
+            clock(0.1 if uptime == b":10\r\n" else 10.1)  # leave 0.9 s of the grace period
+            if uptime != b":10\r\n":  # with that uptime, a slow machine may be past the grace period
                 assert not try_acquire(lock)
                 lock.locked()
             clock(0.9)

@@ -1,4 +1,4 @@
-"""A node that always replies after the quorum still has the scripts reloaded, and so still gets the key."""
+"""After SCRIPT FLUSH, scripts are reloaded even on a node that always replies after the quorum."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A lease is valid by the local clock, from before its request is sent, whatever the nodes do later."""
+"""A lease's validity is measured by the local clock from the start of its request, regardless of later node
+faults.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +74,7 @@ def test_lease_expires_by_local_clock_regardless_of_node_faults(
     clock(3600)
     assert not lock.held
     with timing_check():
-        assert time.monotonic() - started <= TOLERANCE  # no request is sent
+        assert time.monotonic() - started <= TOLERANCE  # the checks above wait for no server
 
     for call in (lambda: lock.extend(10), lambda: lock.extend(10, replace_ttl=True), lock.reacquire):
         with pytest.raises(LockLost):
@@ -115,7 +117,9 @@ def test_unconfirmed_extend_can_shorten_but_not_lengthen_validity(
 def test_retry_of_unconfirmed_release_raises_lock_lost_only_after_lease_expires(
     faulty_nodes: FaultyNodes, clock: AdvanceClock
 ) -> None:
-    """While the lease is valid, a missing token means that it was released; later, that the lock was lost."""
+    """A missing token counts as a successful release while the lease is valid, and as a lost lock
+    afterwards.
+    """
     for later, error in ((0.0, None), (60.0, LockLost)):
         name = f"name {later}"
         lock = faulty_nodes.lock(name, timeout=10, node_timeout=SHORT_NODE_TIMEOUT)
@@ -205,7 +209,7 @@ def test_extend_confirmed_after_expiry_does_not_revive_lease(
 def test_timed_out_acquire_is_undone_when_paused_node_resumes(
     engine_kind: str, valkeys: LocalNodes, node_count: int
 ) -> None:
-    """The attempt timed out. The node runs it when it resumes, and then the undo that follows it."""
+    """When the node resumes, it executes the timed-out attempt and then the undo."""
     with FaultyNodes(valkeys, node_count, node_count // 2 + 1, "paused", engine_kind) as faulty_nodes:
         lock = faulty_nodes.lock(NAME, timeout=30, node_timeout=0.01 * SLACK)
         woken = [one.server for one in faulty_nodes.bad if one.server is not None]

@@ -1,4 +1,6 @@
-"""Restores and split votes on real servers. test_zones_virtual_time.py has more layouts and rounds."""
+"""Key restoration and split votes on real servers. test_zones_virtual_time.py simulates more topologies and
+rounds.
+"""
 
 import threading
 from contextlib import ExitStack

@@ -91,7 +91,7 @@ def test_contended_acquire_fails_in_one_round_trip_or_two_if_a_server_lost_key(s
     simulate(scenario)
 
 
-# Each holder yields the step that keeps its lease alive between two restarts.
+# Each hold_* generator holds the lock, and yields a function that keeps the lease alive between two restarts.
 
 
 async def wait_for_renewal():

@@ -19,7 +19,7 @@ def lock_server(engine_kind: str, valkey: LocalNode, actors) -> LockServer:
 
 @pytest.fixture
 def any_server(engine_kind: str, node: LocalNode, actors) -> LockServer:
-    """Each kind of server in turn."""
+    """Run the test on each kind of server."""
     return LockServer(node, engine_kind, actors.classes)
 
 

@@ -46,7 +46,7 @@ class Subscriber:
 
 @dataclass
 class LockServer:
-    """One server and one kind of engine."""
+    """Creates reentrant locks on one server with one engine, and inspects their keys."""
 
     node: LocalNode
     engine_kind: str
@@ -59,7 +59,9 @@ class LockServer:
     def other_client_lock(
         self, name: str | bytes = "name", timeout: float | None = 10, **options: Any
     ) -> ReentrantLock:
-        """Make a lock of another holder, through an address that the process takes for another server."""
+        """Create a lock that acts as a separate client. It uses an alias of the server's address, so it
+        shares no local state with other locks.
+        """
         url = self.node.url.replace("//127.0.0.1:", "//127.1:")
         return self.classes.ReentrantLock(url, name, timeout, engine=self.engine_kind, **options)
 
@@ -80,11 +82,13 @@ class LockServer:
         assert min_seconds * 1000 <= raw(self.node, "PTTL", name) <= max_seconds * 1000
 
     def locks(self) -> list[bytes]:
-        """The names of all keys except latches, which are deleted a little later."""
+        """Return all keys except the unlock latches, which are deleted shortly after a release."""
         return [key for key in raw(self.node, "KEYS", "*") if not key.startswith(b"redisson_unlock_latch:")]
 
     def refusals(self) -> int:
-        """Waiting acquires refused since the last ``CONFIG RESETSTAT``: each sends ``TYPE`` once."""
+        """Count the blocking acquires refused since the last ``CONFIG RESETSTAT``. Each sends
+        ``TYPE`` once.
+        """
         return int(raw(self.node, "INFO", "commandstats").get("cmdstat_type", {}).get("calls", 0))
 
 

@@ -31,7 +31,7 @@ def subscriber(valkey: LocalNode, subscribe: Callable[[HasAddress, str], Subscri
 def test_holder_can_reenter_through_another_lock_object(lock_server: LockServer) -> None:
     first, second = lock_server.lock(), lock_server.lock()
     first.acquire()
-    assert second.held  # the thread holds the lock, not the object
+    assert second.held  # the hold belongs to the thread, so every lock object sees it
     second.acquire()
     assert (first.hold_count, second.hold_count) == (2, 2)
     assert lock_server.counts() == [2]
@@ -222,7 +222,7 @@ def test_partial_release_restarts_lease(lock_server: LockServer, clock: Callable
     lock.acquire()
     clock(4)
     lock.release()
-    clock(4)  # beyond the first lease, but not beyond the one that began with the release
+    clock(4)  # past the original expiry, but within the lease that the release restarted
     assert lock.held
     assert lock.hold_count == 1
     assert 0.5 < lock.left() <= 1
@@ -249,7 +249,7 @@ def test_extend_and_reacquire_keep_hold_count(lock_server: LockServer) -> None:
     assert lock_server.counts() == [2]
     assert lock.reacquire() is True
     lock_server.assert_ttl(8, 10)
-    assert other.reacquire() is True  # with the lease length of this object
+    assert other.reacquire() is True  # uses the 20 s timeout of `other`
     lock_server.assert_ttl(18, 20)
     assert lock_server.counts() == [2]
     assert lock.hold_count == 2
@@ -284,7 +284,7 @@ def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
         assert other_client_lock.locked()
         assert not other_client_lock.owned()
         any_server.ask("DEL", "name")
-        assert lock.held  # this does not ask the server
+        assert lock.held  # `held` reads only local state
         assert not lock.locked()
         assert not lock.owned()
         any_server.ask("HSET", "name", "somebody else", 1)

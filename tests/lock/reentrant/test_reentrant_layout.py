@@ -1,4 +1,4 @@
-"""ReentrantLock's data on the server is that of Redisson's RLock. The key may also hold other data."""
+"""ReentrantLock uses the key layout of Redisson's RLock, and does not modify unrelated data under its key."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OWNER = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}@[\w.-]+/\d+:[1-9
 
 
 class PostInterceptor:
-    """Wraps a lock's engine, and records posted commands instead of sending them."""
+    """Wraps a lock's engine, and records fire-and-forget commands (`post`) instead of sending them."""
 
     def __init__(self, lock: ReentrantLock) -> None:
         self._engine = lock._lock_engine
@@ -99,7 +99,7 @@ def test_key_channel_and_unlock_latch_names_match_redisson(
     channel, latch = NAMES[name]
     subscriber = subscribe(lock_server.node, channel)
     lock = lock_server.lock(name)
-    interceptor = PostInterceptor(lock)  # so the latch is not deleted
+    interceptor = PostInterceptor(lock)  # keeps the unlock latch from being deleted
     lock.acquire()
     assert lock_server.ask("KEYS", "*") == [name.encode()]
     lock.acquire()
@@ -186,7 +186,7 @@ def test_key_is_prefix_plus_name(
     subscriber = subscribe(lock_server.node, "redisson_lock__channel:{locks:orders}")
     with lock_server.lock("orders", prefix="locks:") as lock:
         assert lock_server.ask("KEYS", "*") == [b"locks:orders"]
-        with lock_server.lock("locks:orders"):  # the same key
+        with lock_server.lock("locks:orders"):  # the same key, so this is a re-entry
             assert lock.hold_count == 2
     assert subscriber.new_messages() == [b"0"]
     assert lock_server.locks() == []

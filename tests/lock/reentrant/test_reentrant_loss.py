@@ -86,7 +86,7 @@ def test_release_or_extend_of_lost_lock_raises_lock_lost(
     for _ in range(count):
         lock.acquire()
     LOSSES[loss](any_server)
-    assert lock.hold_count == count  # this does not ask the server
+    assert lock.hold_count == count  # `hold_count` reads only local state
     with pytest.raises(LockLost):
         OPERATIONS[operation](lock)
     assert not lock.held
@@ -100,7 +100,7 @@ def test_release_or_extend_of_lost_lock_raises_lock_lost(
     else:
         with pytest.raises(LockLost):
             lock.release()
-    assert any_server.lock("other").acquire(blocking=False)  # the cleanup after the loss is done
+    assert any_server.lock("other").acquire(blocking=False)  # this round trip waits for the loss's cleanup
     any_server.ask("DEL", "other")
     assert is_untouched(any_server, loss)
 
@@ -170,7 +170,7 @@ def test_nested_with_blocks_raise_lock_lost_if_key_is_deleted(lock_server: LockS
     with pytest.raises(LockLost):
         with lock:
             lock_server.ask("DEL", "name")
-            with lock:  # a new lease
+            with lock:  # the key is gone, so this starts a new lease instead of re-entering
                 assert lock.hold_count == 1
                 assert lock_server.counts() == [1]
             assert lock_server.locks() == []

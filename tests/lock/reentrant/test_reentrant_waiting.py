@@ -29,13 +29,13 @@ def test_waiter_acquires_lock_only_after_final_release(
     eventually(lock_server.refusals, what="it was refused once")
     time.sleep(0.02)
 
-    def query_count() -> int:  # in the holder's process, a waiter checks the TTL after a change
+    def query_count() -> int:  # includes PTTL, which a local waiter sends after the key changes
         stats = lock_server.ask("INFO", "commandstats")
         return sum(int(stats.get(f"cmdstat_{name}", {}).get("calls", 0)) for name in ("evalsha", "pttl"))
 
     before = query_count()
     holder.release()
     eventually(lambda: query_count() > before + extra_queries, what="it asks again")
-    assert not result.done()  # the holder still holds it once
+    assert not result.done()  # one of the two holds remains
     holder.release()
     assert result.result(5 * SLACK) == 1

@@ -16,5 +16,5 @@ def lock_server(engine_kind: str, valkey: LocalNode) -> LockServer:
 
 @pytest.fixture
 def any_server(engine_kind: str, node: LocalNode) -> LockServer:
-    """Each kind of server in turn."""
+    """Run the test on each kind of server."""
     return LockServer(node, engine_kind)

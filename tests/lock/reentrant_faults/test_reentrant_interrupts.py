@@ -55,7 +55,9 @@ def interrupt_points(
 
 
 def can_handle_signals(point: Instruction) -> bool:
-    """Whether signals are handled here: in a loop, that is at the jump back, not after the loop."""
+    """Whether a real signal handler can run at this instruction. A loop handles signals at its backward jump,
+    not at the next instruction.
+    """
     code, offset, _ = point
     before = [one for one in dis.get_instructions(code) if one.offset < offset][-1]
     return not before.opname.startswith("JUMP_BACKWARD")
@@ -110,7 +112,7 @@ def test_interrupted_reentry_keeps_the_outer_hold(
         if not run_with_interrupt(at, lambda lock=lock: operation(lock)):  # type: ignore[misc]
             lock.release()
         elif lock.hold_count == 2 and at[0] is SyncLock.acquire.__code__:
-            lock.release()  # the reentry is complete: no real signal is handled here
+            lock.release()  # the re-entry had completed; a real signal cannot interrupt this late
         assert lock.hold_count == 1, at
         assert lock.held
         assert owner_of(lock) == token
@@ -211,7 +213,9 @@ def run_scenario(scenario: str, **arguments: Any) -> Any:
 
 
 def check_and_release(lock: ReentrantLock, before: int, number: int) -> list[str]:
-    """Release a lock that had ``before`` holds before an interrupted call. Returns the errors."""
+    """Check and release a lock that had ``before`` holds before an interrupted call. Return any
+    violations.
+    """
     violations = []
     count = lock.hold_count
     if count > before + 1 or (count and not lock.owned()):
@@ -346,7 +350,7 @@ def test_forked_child_inherits_no_holds_and_gets_its_own_client_id(
     assert len(set(latches)) == len(latches) == 6
     assert lock_server.locks() == []
     deleted = [arguments[1] for arguments in monitor.seen() if arguments[0] == "DEL"]
-    assert len(set(deleted)) == len(deleted)  # the child does not send what its parent has posted
+    assert len(set(deleted)) == len(deleted)  # the child does not resend its parent's pending deletes
 
 
 if __name__ == "__main__":

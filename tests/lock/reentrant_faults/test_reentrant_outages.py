@@ -169,7 +169,7 @@ def test_unanswered_reentry_keeps_the_hold_count(lock_server: LockServer, fault:
                 shorter.acquire()
         assert lock.hold_count == shorter.hold_count == 2
         assert lock.held
-        assert lock.left() <= 20  # the longest lease of the open holds
+        assert lock.left() <= 20  # the longest timeout among the active holds applies
         with timing_check():
             assert lock.left() > 18
         faulty.clear_faults()
@@ -233,7 +233,7 @@ def test_reentry_gives_up_at_the_blocking_timeout_or_retry_limit(lock_server: Lo
 def test_failed_reentry_drops_a_lease_that_expires_during_the_retries(
     lock_server: LockServer, clock: Callable[[float], None], background: ThreadPoolExecutor
 ) -> None:
-    """After the end of the lease, the call is an ordinary acquire."""
+    """Once the lease has expired, the re-entry continues as an ordinary acquire."""
     lock = make_lock(lock_server.node.url, lock_server.engine_kind, 5)
     lock.acquire()
     lock_server.node.kill()
@@ -260,7 +260,7 @@ def test_partial_release_succeeds_without_a_reply(lock_server: LockServer, fault
             shorter.release()
         assert lock.hold_count == 2
         assert lock.held
-        assert lock.left() <= 20  # the longest lease of the open holds
+        assert lock.left() <= 20  # the longest timeout among the active holds applies
         with timing_check():
             assert lock.left() > 18
         faulty.clear_faults()
@@ -326,7 +326,9 @@ def test_retried_release_is_confirmed_by_its_unlock_latch(
     then: Any,
     late: bool,
 ) -> None:
-    """This works after the end of the lease, too: the latch shows that the release came in time."""
+    """The retry succeeds even after the lease has expired, because the latch proves that the first release
+    arrived in time.
+    """
     lock = make_lock(proxy.url, lock_server.engine_kind)
     warm_up(lock)
     expect_messages(subscriber, b"0")
@@ -356,7 +358,7 @@ def test_retried_release_is_confirmed_by_its_unlock_latch(
         arguments[4:7] for arguments in seen if arguments[0] in ("EVAL", "EVALSHA") and arguments[2] == "3"
     ]
     assert len(sent) >= 2
-    assert set(sent) == {(CHANNEL, latch.decode(), owner)}  # the same arguments each time
+    assert set(sent) == {(CHANNEL, latch.decode(), owner)}  # each retry sends the same arguments
     assert seen.count((".SET", latch.decode(), "1", "PX", "20000")) == 1
     assert (".EXISTS", latch.decode()) in seen
     assert seen[-1] != ("DEL", "name")
@@ -441,4 +443,4 @@ def test_held_lock_stays_usable_after_redbolt_close(lock_server: LockServer) -> 
     lock.release()
     lock.release()
     assert lock_server.locks() == []
-    lock._lock_engine.close()  # `redbolt.close` does not know this engine
+    lock._lock_engine.close()  # `redbolt.close` no longer tracks this engine

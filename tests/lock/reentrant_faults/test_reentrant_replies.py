@@ -60,7 +60,9 @@ def test_known_scripts_are_not_sent_again(lock_server: LockServer, monitor: Moni
 
 @pytest.fixture
 def restricted_user(any_server: LockServer) -> Iterator[Callable[[str], str]]:
-    """Make or change a user: ``restricted_user("-eval")`` returns the URL for it."""
+    """Create or update an ACL user. ``restricted_user("-eval")`` applies the rule and returns the
+    user's URL.
+    """
 
     def user(*rules: str) -> str:
         any_server.ask("ACL", "SETUSER", "limited", "on", ">secret", "~*", "&*", "+@all", *rules)

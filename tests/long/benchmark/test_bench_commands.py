@@ -69,7 +69,7 @@ def test_usage_measures_rate_limiters_with_and_without_peers(peers):
 
 
 def test_plot_receives_the_duration_of_every_cycle(tmp_path):
-    """A script stands in for matplotlib, which would have to be installed."""
+    """A stub replaces the plotting script, so that the test does not need matplotlib."""
     (tmp_path / "draw.py").write_text("import sys; open(sys.argv[1], 'w').write(sys.stdin.read())")
     setup = f"""
 import pathlib, sys

@@ -21,7 +21,7 @@ def read(folder, page):
 
 
 def prose(text):
-    """A page without the parts that a run rewrites."""
+    """Return a page's text without the parts that a benchmark run rewrites."""
     if "## Method" not in text:
         return readme_figures.SPEED_TABLE.sub("", text)
     for part in manual.TABLE, manual.METHOD_PARAGRAPH:
@@ -31,7 +31,7 @@ def prose(text):
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    """The results of a finished run."""
+    """A folder with the fake results of a finished benchmark run."""
     write_results(tmp_path / "manual")
     monkeypatch.setattr(manual, "FOLDER", tmp_path / "manual")
     monkeypatch.setattr(manual, "measure", Mock(side_effect=AssertionError("a part has no results")))

@@ -29,7 +29,7 @@ redbolt.Lock, redbolt.asyncio.Lock = broken(redbolt.Lock), broken(redbolt.asynci
 
 @pytest.fixture
 def broken_lock(tmp_path):
-    """An environment in which each ``Lock`` object of each process has a key of its own."""
+    """Environment variables that break mutual exclusion, by giving each ``Lock`` object its own key."""
     (tmp_path / "sitecustomize.py").write_text(BROKEN_LOCK)
     return {"PYTHONPATH": str(tmp_path)}
 

@@ -1,4 +1,4 @@
-"""``--nodes`` rejects unsupported servers with a clear message, and warns before it loads supported ones."""
+"""``--nodes`` rejects unsupported servers, and warns that the benchmark will saturate supported servers."""
 
 import pytest
 

@@ -5,11 +5,11 @@ python -m tests.long.history --mutants                # deliberate bugs, each of
 python -m tests.long.history --mutants drift quorum
 python -m tests.long.history --on cluster sentinel    # while slots move, and replicas become primaries
 python -m tests.long.history --on queue               # only the hot lock with default settings
-python -m tests.long.history --on turns               # only the turns of waiters, and a lock's unused time
+python -m tests.long.history --on turns               # only fairness among waiters, and a lock's idle time
 python -m tests.long.history --on pauses              # processes that pause for 3 to 50 seconds
-python -m tests.long.history --on limiter             # only the windows of rate limiters, and their use
+python -m tests.long.history --on limiter             # only the limits and the utilisation of rate limiters
 python -m tests.long.history --on stock               # only the counts, reservations and log of a Stock
-python -m tests.long.history --on stock-twemproxy stock-upgrade  # the same behind a proxy, and beside 0.1.0-4
+python -m tests.long.history --on stock-twemproxy stock-upgrade  # a Stock via a proxy, or shared with 0.1.0-4
 """
 
 from __future__ import annotations
@@ -53,14 +53,17 @@ from tests.support.proxy import FaultProxy
 ENGINE_API_PAIRS = [(engine_kind, api) for engine_kind in ("native", "pure") for api in ("threads", "tasks")]
 WORKERS = 6
 DIRECT, VIA_SLOW_PROXY = 0, 2  # how a worker reaches the servers
-RESTART_GRACE = 1.0  # seconds: the longest lease
+RESTART_GRACE = 1.0  # seconds; equal to the workers' longest lease
 OVERRUN_SHARE = 0.06
-"""The share of holders that do not release before their lease ends. Most mutants show at the end of a lease,
-so the share is larger when a mutant must be detected.
+"""The share of holders that may keep their lock past the end of its lease.
+
+Runs with a mutant use a larger share, since most mutants misbehave only when a lease ends.
 """
 OVERRUN_SHARE_FOR_MUTANTS = 0.5
 SECONDS_PER_MUTANT, MAX_TRIES = 15.0, 10
-NO_GRACE = "no-grace"  # not a bug in the library: servers lose their data, and no restart grace is set
+# A misconfiguration that must be detected like a mutant: servers lose their data, and no restart grace is
+# set.
+NO_GRACE = "no-grace"
 MIN_EVENT_COUNTS = {"acquired": 500, "contended": 20, "lost": 5}
 MIN_COUNT_PER_FAULT = 10
 MAX_HISTORIES = 4
@@ -137,7 +140,7 @@ def run_locks_history(seconds: float, mutant: str | None) -> HistoryResult:
         witness = stack.enter_context(LocalNodes(1))[0]
         nodes = stack.enter_context(LocalNodes(5))
         near, far = ([stack.enter_context(FaultProxy(node)) for node in nodes] for _ in range(2))
-        time.sleep(0 if grace is None else grace + 1)  # until every node may grant a lock
+        time.sleep(0 if grace is None else grace + 1)  # wait out the restart grace of the new nodes
         workers = []
         for number in range(WORKERS):
             engine_kind, api = ENGINE_API_PAIRS[number % len(ENGINE_API_PAIRS)]
@@ -161,7 +164,7 @@ def run_locks_history(seconds: float, mutant: str | None) -> HistoryResult:
         injector.end()
         event_counts, violations = Counter(injector.event_counts), list[str]()
         all_claims = collect_claims(workers, event_counts, violations)
-        for name in LOCK_NAMES:  # everything works again, and no key is left
+        for name in LOCK_NAMES:  # After the faults, each lock can be acquired again, and all keys expire.
             eventually(lambda name=name: RedLock([node.url for node in nodes], name, 1).acquire(), 10)  # type: ignore[misc]
         for node in nodes:
             raw(node, "DEL", f"redbolt_fence:{{{LOCK_NAMES[-1]}}}")

@@ -65,7 +65,7 @@ def overlaps(claims: Iterable[Claim]) -> list[tuple[Claim, Claim]]:
     pairs = []
     non_empty = sorted(
         claim for claim in claims if claim.end > claim.start
-    )  # some had expired before acquire returned
+    )  # a claim is empty if its lease expired before acquire() returned
     for _, group in itertools.groupby(non_empty, key=lambda claim: claim.name):
         longest: Claim | None = None
         for claim in group:

@@ -36,12 +36,12 @@ from tests.support.proxy import FaultProxy
 __all__ = ["run_fairness_history"]
 
 NAME = "turns"
-HOLD, ONE_WAY_DELAY = 0.05 * SLACK, 0.004  # seconds in a block, and of latency for a remote process
+HOLD, ONE_WAY_DELAY = 0.05 * SLACK, 0.004  # seconds: the hold time, and a remote process's latency
 MAX_MISSED_TURNS, MAX_TRIES = 20, 5
 
 
 class Case(NamedTuple):
-    """How the processes wait, in the order of their arrival, and for how many seconds the lock may be unused.
+    """A fairness scenario: each process's wait mode in arrival order, a fault, and the allowed idle time.
 
     The first process has ``queue_entries`` entries in the queue. It is the one that is stopped or killed.
     """
@@ -66,7 +66,7 @@ CASES = {
 
 
 class CaseRun:
-    """One try of a case. Its processes and servers end with the stack."""
+    """One run of a `Case`. Closing the ExitStack stops its processes and servers."""
 
     def __init__(self, stack: ExitStack, case: Case, mutant: str | None, number: int) -> None:
         self.case = case
@@ -100,7 +100,7 @@ class CaseRun:
         return sorted(Claim(NAME, int(start), int(end), name) for start, end, name in lines)
 
     def free_lock(self) -> None:
-        """Cause the fault, and delete the key."""
+        """Inject the case's fault, then delete the lock's key so that the waiters can acquire it."""
         fault, nodes = self.case.fault, list(self.nodes)
         if fault in ("stalled", "frozen", "killed"):
             self.workers[0].send_signal(signal.SIGKILL if fault == "killed" else signal.SIGSTOP)
@@ -133,7 +133,8 @@ class CaseRun:
         self.free_lock()
         freed_ns = now_ns()
         while len(blocks := self.blocks()) < (2 * max_missed if checks_turns else 5):
-            if blocks and case.fault == "stalled":  # the stalled process has lost its queue entry
+            # Resume the stalled process once another has acquired the lock, and its queue entry is gone.
+            if blocks and case.fault == "stalled":
                 self.workers[0].send_signal(signal.SIGCONT)
             if now_ns() > (blocks[-1].end if blocks else freed_ns) + limit_ns + HOLD * 1e9:
                 yield f"the lock is unused for more than {limit_ns / 1e9} s"
@@ -154,7 +155,8 @@ def run_fairness_history(mutant: str | None) -> HistoryResult:
                 case_run = CaseRun(stack, case, mutant, number)
                 timing_failures, blocks = list(case_run.timing_failures()), case_run.blocks()
                 exited = [one for one in case_run.workers if one.poll() not in (None, -signal.SIGKILL)]
-                if exited:  # a mutant that no longer fits the code must not count as detected
+                # A crash, such as from an outdated mutant, must not count as a detected violation.
+                if exited:
                     raise RuntimeError(f"a worker has ended:\n{exited[0].communicate()[1][-3000:]}")
             violations += [f"{one} and {other} overlap" for one, other in overlaps(blocks)]
             event_counts.update({"turns": len(blocks), f"late tries of {name!r}": len(timing_failures[:1])})

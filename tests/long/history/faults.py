@@ -90,7 +90,7 @@ class FaultInjector(threading.Thread):
             thread.join()
 
     def _max_interval(self) -> float:
-        """The maximum seconds until the next fault, provided that a node has no fault then."""
+        """Return the maximum delay in seconds between two attempts to inject a fault."""
         return 0.25 if self._replace_worker is None else 1.0
 
     def _inject(self, fault: str, index: int, seconds: float) -> None:

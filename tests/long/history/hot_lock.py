@@ -87,7 +87,7 @@ class _HotLockWorker(TransactionWorker):
 
     @contextmanager
     def critical_section(self, name: str) -> Iterator[None]:
-        """Log the time of code that runs under the lock."""
+        """Log the start and end time of a block that runs under the lock."""
         start = now_ns()
         try:
             yield
@@ -109,7 +109,7 @@ class _HotLockWorker(TransactionWorker):
                 sale(held)
 
     def wait_with_short_timeout(self) -> None:
-        """Join the queue now and then, and quit it if a block takes long."""
+        """Repeatedly wait for the lock with a 50 ms timeout, so that some waiters leave the queue early."""
         # A different client name gives this lock its own engine and queue entry.
         url = f"{self.settings['url']}?client_name=impatient"
         lock = Lock(url, LOCK, engine=self.settings["engine_kind"], blocking_timeout=0.05)

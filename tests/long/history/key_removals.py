@@ -58,7 +58,7 @@ def run_removals_history(seconds: float, mutant: str | None) -> HistoryResult:
     """Record and check one history."""
     rng, event_counts, removals = random.Random(5), Counter[str](), list[Removal]()
     with ExitStack() as stack:
-        # With aof=True the node keeps its folder.
+        # Pass aof=True only to keep the data folder across restarts. The node restarts from its snapshot.
         node = stack.enter_context(LocalNodes(1, aof=True, config=("--appendonly", "no")))[0]
         raw(node, "SET", "saved", 1)
         workers = []

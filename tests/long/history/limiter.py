@@ -1,7 +1,7 @@
 """Processes overload two rate limiters, while their waiters are cancelled, stopped and killed.
 
-They have threads or tasks, on both engines, and one runs the release 0.1.0-4. No window may exceed a limit.
-Nine in ten permits must go to callers that are still there, and no process may starve. A busy machine can
+The processes use threads or tasks, on both engines, and one runs the release 0.1.0-4. No window may exceed a
+limit. At least 90% of the permits must reach a live caller, and no process may starve. A busy machine can
 fail these last two checks, so they are violations only if they fail in each of several tries.
 """
 
@@ -29,7 +29,7 @@ __all__ = ["run_limiter_history"]
 
 SECONDS, MAX_TRIES = 8.0, 5
 MIN_UTILISATION = 0.9
-MAX_STARVATION = 3.0  # seconds without a grant, including a stop
+MAX_STARVATION = 3.0  # the most seconds without a grant, including time under SIGSTOP
 BOTTLENECK_UNIT = {"messages": CALLS, "prompts": TOKENS}
 """The unit that runs out first in each limiter."""
 CLOCK_RATE, CLOCK_STEP = 1.001, 0.001  # how far the server's clock may run ahead of the log's
@@ -55,11 +55,11 @@ SIGNAL_SCHEDULE = (
     (6.6, "frozen", signal.SIGCONT),
     (7.1, "frozen", signal.SIGKILL),
 )
-"""The second at which a process gets a signal."""
+"""Each entry: seconds after the start, a process, and the signal to send to it."""
 
 
 def start_process(stack: ExitStack, url: str, log: Path, process: str, mutant: str | None) -> Popen[str]:
-    """Start a worker, which waits for a line of input. It is killed with the stack."""
+    """Start a worker, which waits for a line of input. Closing the ExitStack kills it."""
     engine_kind, api = (SURVIVORS | VICTIMS)[process]
     settings = {
         "process": process, "url": url, "log": str(log), "api": api,
@@ -75,7 +75,7 @@ def start_process(stack: ExitStack, url: str, log: Path, process: str, mutant: s
 
 
 def record(mutant: str | None) -> tuple[list[Call], float]:
-    """Return the calls of one try, and the time at which it began."""
+    """Run the workers once. Return their logged calls and the start time."""
     with ExitStack() as stack:
         node = stack.enter_context(LocalNodes(1))[0]
         log = Path(stack.enter_context(tempfile.TemporaryDirectory()), "calls")
@@ -112,9 +112,9 @@ def record(mutant: str | None) -> tuple[list[Call], float]:
 def find_limit_violation(grants: list[Call], unit: str, count: int, period: float) -> str | None:
     """Describe a span of time in which more was granted than the limit permits, if there is one.
 
-    A grant lies between the start and the return of its call. So a span certainly contains the grants of the
-    calls that lie wholly in it, however slow the machine is. If n windows cover it, it may have n times the
-    count.
+    Each grant happens between the start and the return of its call, however slow the machine is. So only
+    calls that lie entirely within a span are counted. A span that n windows cover may have n * ``count``
+    grants.
     """
     by_end = sorted(grants, key=lambda call: call.end)
     for first in grants:

@@ -15,12 +15,12 @@ __all__ = ["LIMITER_MUTANTS"]
 
 
 def _wasted_bookings() -> Iterator[AbstractContextManager[object]]:
-    """The booking of a waiter that gives up is neither passed on nor withdrawn."""
+    """Mutant: the booking of a waiter that gives up is neither passed on nor withdrawn."""
     yield mock.patch.object(waiting.CallQueue, "give_up", waiting.CallQueue.leave)
 
 
 def _threads_never_book() -> Iterator[AbstractContextManager[object]]:
-    """Threads poll instead of booking permits, so callers that book in advance starve them."""
+    """Mutant: threads poll instead of booking permits, so callers that book in advance starve them."""
     book = waiting.Call._book
 
     def poll(call, waiter, queue):

@@ -92,7 +92,7 @@ class Caller:
             time.sleep(0.05)
 
     def wait_until_interrupted(self) -> None:
-        """One call of the main thread, which a signal ends as Ctrl-C does."""
+        """Acquire in the main thread, with a timer that raises KeyboardInterrupt after a random delay."""
         with self.logged_call() as (arguments, results), suppress(KeyboardInterrupt):
             signal.setitimer(signal.ITIMER_REAL, random_timeout())
             results.append(self.limiter.acquire(**arguments))
@@ -106,7 +106,10 @@ class Caller:
 
 
 def run_threads(callers: list[Caller], is_old: bool) -> None:
-    """The old release never gives a booking back, so its waiters are not interrupted."""
+    """Call the limiters from threads forever, and keep interrupting the main thread's calls.
+
+    The old release is not interrupted, since it never gives a booking back.
+    """
     for caller in callers:
         for job in (caller.wait, caller.wait_briefly):
             threading.Thread(target=job, daemon=True).start()

@@ -25,9 +25,9 @@ from tests.support.actors import Actors
 
 THREADS = 2
 LOCK_NAMES = ("one", "two", "three")
-CONTENDED_THRESHOLD = 0.005  # seconds: an acquire that takes longer was refused at first
+CONTENDED_THRESHOLD = 0.005  # seconds; a slower acquire counts as contended
 _ROUNDING_TOLERANCE_NS = 1_000_000  # a renewal changes the end of validity by more than this
-SLOW_CLOCK_RATE = 0.992  # the rate of a slow clock; 0.99 is permitted
+SLOW_CLOCK_RATE = 0.992  # within the 1% clock drift that the locks tolerate
 
 
 def now_ns() -> int:
@@ -62,8 +62,9 @@ class Worker:
         self.violations: list[str] = []
 
     def lock(self, name: str, ttl: float, renew: bool) -> Any:
-        """Create a lock. The actors only acquire and release it; its state is read directly, for
-        exact times.
+        """Create a RedLock whose state the calling thread can read directly, for exact timestamps.
+
+        Only acquire and release go through `Actors`.
         """
         options: dict[str, Any] = {
             "renew": renew, "engine": self.engine_kind, "node_timeout": self.node_timeout,
@@ -97,7 +98,7 @@ class Worker:
         self.events.append(Event(start, "acquired", name, holder, valid_ns, lease.fence))
         self.event_counts["acquired"] += 1
         self.event_counts["contended"] += time.monotonic() - requested > CONTENDED_THRESHOLD
-        max_hold = 1.5 if rng.random() < self.overrun_share else 0.04  # until the end of the lease, or longer
+        max_hold = 1.5 if rng.random() < self.overrun_share else 0.04  # 1.5 s outlasts any fixed lease
         until = start + int(rng.uniform(0, max_hold) * 1e9)
         if lock.held:
             self.witness.set(name, holder)
@@ -116,10 +117,11 @@ class Worker:
                 break
             last_held_ns = now
             if rng.random() < 0.004:
-                sum(range(rng.choice((3_000_000, 20_000_000))))  # keeps the GIL
+                sum(range(rng.choice((3_000_000, 20_000_000))))  # hogs the GIL to stall the other threads
                 self.event_counts["hogged"] += 1
             time.sleep(0.001)
-        if lease.found_lost:  # lost at some moment since it was last seen to be held
+        # The time of the loss is unknown, so end the claim when the lock was last seen held.
+        if lease.found_lost:
             self.events.append(Event(last_held_ns, "lost", name, holder))
         self.events.append(Event(now_ns(), "released", name, holder))
         try:

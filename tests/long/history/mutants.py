@@ -56,7 +56,7 @@ return redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2])
 
 
 def _reused_token() -> Iterator[AbstractContextManager[object]]:
-    """Each thread always uses the same token, and a key that already holds it counts as a grant."""
+    """Mutant: each thread reuses one token, and a key that already holds that token counts as a grant."""
     local = threading.local()
 
     def token(label: bytes = b"") -> bytes:
@@ -67,7 +67,7 @@ def _reused_token() -> Iterator[AbstractContextManager[object]]:
     yield from sent_as(ACQUIRE, b"EVAL", _ACQUIRE_OR_ACCEPT_OWN_TOKEN, b"1", 0, 1, 2)
     for module in (engine, loop_connections):
         yield mock.patch.object(module, "fresh_token", token)
-    for module in (leases, steps):  # tokens with a label
+    for module in (leases, steps):  # these modules create the tokens that have a holder label
         yield mock.patch.object(module, "new_token", token)
 
 
@@ -80,17 +80,17 @@ def _patch_script(command: Command, old: bytes, new: bytes) -> Iterator[Abstract
 
 
 def _unconfirmed_hand_off() -> Iterator[AbstractContextManager[object]]:
-    """The next waiter enters although the key is gone or somebody else's."""
+    """Mutant: a hand-off succeeds although the key is gone or belongs to another holder."""
     yield from _patch_script(HAND_OFF, b"return 0", b"return 1")
 
 
 def _unchecked_member() -> Iterator[AbstractContextManager[object]]:
-    """A MultiLock takes all its keys if the first one is free."""
+    """Mutant: a MultiLock checks only its first key before it takes all its keys."""
     yield from _patch_script(MULTI_ACQUIRE, b"unpack(KEYS)", b"KEYS[1]")
 
 
 def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
-    """A fence counter continues from its value in the snapshot, and ignores the clock."""
+    """Mutant: a fence counter continues from its value in the snapshot, and ignores the clock."""
     with mock.patch.object(fence, "_ADVANCE_SCRIPT", b"return 1"):
         commands = fence._build_template((b"PERSIST", fence._KEY_PLACEHOLDER))
     for name in "_EXPIRING_TEMPLATE", "_PERSISTENT_TEMPLATE":
@@ -98,12 +98,12 @@ def _fence_without_clock() -> Iterator[AbstractContextManager[object]]:
 
 
 def _short_lease() -> Iterator[AbstractContextManager[object]]:
-    """A waiter enters with a lease that is as short as its reservation."""
+    """Mutant: a hand-off sets a TTL of only 600 ms, as for a reservation, instead of the full lease."""
     yield from _patch_script(HAND_OFF, b"ARGV[3])", b"600)")
 
 
 def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
-    """Any ``ERR`` in reply to a commit counts as proof that nothing was written."""
+    """Mutant: any ``ERR`` in reply to a commit counts as proof that nothing was written."""
     proven_state = commit.proven_state
 
     def guess(copies: Any, latest: Any, *others: Any) -> commit.CommitState:
@@ -114,7 +114,7 @@ def _error_as_proof() -> Iterator[AbstractContextManager[object]]:
 
 
 def _forgotten_undo() -> Iterator[AbstractContextManager[object]]:
-    """A delete that gets an error reply, such as ``LOADING``, is not retried."""
+    """Mutant: a delete that gets an error reply, such as ``LOADING``, is not retried."""
     yield mock.patch.object(connection, "should_retry_delete", return_value=False)
 
 
@@ -127,7 +127,7 @@ def _patch_stock_script(command: Command, old: bytes, new: bytes) -> Iterator[Ab
 
 
 def _patch_read_script(name: str, old: bytes, new: bytes) -> Iterator[AbstractContextManager[object]]:
-    """Replace ``old`` with ``new`` in the script of a long read."""
+    """Replace ``old`` with ``new`` in the stock's read script with this name."""
     source_of = reads._source_of
     assert old in source_of(name), old
     changed = source_of(name).replace(old, new)
@@ -135,20 +135,20 @@ def _patch_read_script(name: str, old: bytes, new: bytes) -> Iterator[AbstractCo
 
 
 def _ignored_receipt() -> Iterator[AbstractContextManager[object]]:
-    """A stock ignores receipts, so it executes each retry of a call again."""
+    """Mutant: a stock ignores receipts, so it executes each retry of a call again."""
     for command in (STOCK_ADD, STOCK_TAKE, STOCK_REFUND):
         yield from _patch_stock_script(command, b"last == number", b"false")
 
 
 STOCK_MUTANTS = {
     "ignored-receipt": _ignored_receipt,
-    # A reservation is confirmed although it has expired.
+    # Mutant: a reservation is confirmed although it has expired.
     "late-confirm": partial(_patch_stock_script, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
-    # What a customer has reserved does not count towards the limit.
+    # Mutant: a customer's reservations do not count towards the limit.
     "unlimited-holds": partial(_patch_stock_script, STOCK_TAKE, b"- bought - held", b"- bought"),
-    # On the fast path, a known id is sold again.
+    # Mutant: on the fast path, a sale with a known id is executed again.
     "fast-path-repeat": partial(_patch_stock_script, STOCK_TAKE, b", 'NX')", b")"),
-    # On the fast path, a sale without an id leaves no receipt for its retry.
+    # Mutant: on the fast path, a sale without an id leaves no receipt for its retry.
     "fast-path-without-receipt": partial(
         _patch_stock_script, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
     ),
@@ -160,7 +160,7 @@ STOCK_MUTANTS = {
     ),
     "excessive-refund": partial(_patch_stock_script, STOCK_REFUND, b"is_too_much or rest < 0", b"false"),
     "repeated-refund": partial(_patch_stock_script, STOCK_REFUND, b"if known then", b"if false then"),
-    # `Stock.set` ignores the reserved quantity.
+    # Mutant: `Stock.set` ignores the reserved quantity.
     "set-beside-holds": partial(
         _patch_stock_script, STOCK_ADD, b"line.count + reserved(", b"line.count + 0 * reserved("
     ),

@@ -46,7 +46,9 @@ def slowly_loading_node(stack: ExitStack, *more_config: str) -> LocalNode:
         "MSET",
         *[argument for index in range(2000) for argument in (f"ballast:{index}", os.urandom(1024))],
     )
-    raw(node, "BGREWRITEAOF")  # a server replies while it loads a snapshot, but rarely while it replays a log
+    # Compact the AOF into a snapshot: a server sends LOADING errors while it loads a snapshot, but rarely
+    # while it replays a log.
+    raw(node, "BGREWRITEAOF")
     eventually(lambda: not raw(node, "INFO", "persistence")["aof_rewrite_in_progress"], 30)
     return node
 
@@ -115,7 +117,7 @@ class OutageInjector(FaultInjector):
             self.violations.append(f"after the fault {name!r}, the lock stays taken by {before[0]!r}")
             raw(node, "DEL", LOCK)
         for label, command in _COUNTED_COMMANDS.items():
-            # Restarts reset it.
+            # A restart resets the server's command counts, so the difference can be negative.
             self.event_counts[label] += max(0, self._call_count(node, command) - counts_before[label])
 
     def _call_count(self, node: LocalNode, command: str) -> int:
@@ -153,12 +155,12 @@ class OutageInjector(FaultInjector):
             time.sleep(seconds)
 
     def _kill_waiter(self, index: int, seconds: float) -> None:
-        """Kill a worker that does not hold the lock: a holder would stop the others for a whole lease."""
+        """Kill a worker that does not hold the lock. A killed holder would block the others for a lease."""
         for _ in range(100):
             worker_index = self._rng.randrange(len(self._workers))
             worker = self._workers[worker_index]
             worker.send_signal(signal.SIGSTOP)
-            time.sleep(0.3)  # let its requests arrive, and a pipelined acquire time out
+            time.sleep(0.3)  # let the worker's requests arrive, and its pipelined acquire time out
             token, left_ms = raw(self._nodes[index], "EVAL", _TOKEN_AND_TTL, 1, LOCK)
             others = [b":%d:" % other.pid for other in self._workers if other is not worker]
             if left_ms < 1000 or any(pid in token for pid in others):
@@ -171,7 +173,7 @@ class OutageInjector(FaultInjector):
     # ---- the server ----
 
     def _restart_while_held(self, index: int, seconds: float) -> None:
-        """The holder's release finds the server down or loading, and its key comes back with the data."""
+        """Restart the server while the lock is held. The release fails, and the key is reloaded from disk."""
         with self._paused_holder("plain block"):
             self._nodes[index].kill()
         self._start_slowly(index, self._rng.uniform(MIN_PAUSE, MAX_PAUSE), "LOADING after a release")

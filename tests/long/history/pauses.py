@@ -35,7 +35,7 @@ MIN_COUNT_PER_FAULT = 2
 
 
 class _RareFaultInjector(FaultInjector):
-    """Faults that are rare enough for a connection to survive a pause, and long enough to meet a call."""
+    """Injects rare faults, so that some idle connections survive, and long faults, so that calls hit them."""
 
     def _max_interval(self) -> float:
         return 6.0

@@ -1,4 +1,6 @@
-"""One process with one caller, which pauses for 3 to 50 seconds between its locks, and inside some."""
+"""A worker with one caller, which pauses for 3 to 50 seconds between locks and sometimes while
+holding one.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ LOCK_KINDS = ("Lock", "RedLock", INSTALLED)
 NAMES_PER_KIND = 3
 MIN_PAUSE, LONG_PAUSE, MAX_PAUSE = 3, 25, 50  # seconds
 LEASES = (8, 60, None)
-"""A pause often outlasts the first lease. The second causes no traffic while held. The third is renewed."""
+"""TTLs in seconds. 8 often expires during a pause, 60 leaves the connection idle, and None is renewed."""
 ERRORS = (redbolt.LockError, redis.RedisError)
 
 
@@ -50,8 +52,9 @@ class PausingWorker:
         self.violations: list[str] = []
 
     def lock(self, name: str, lease: float | None) -> Any:
-        """Create a lock. The actors only acquire and release it; its state is read directly, for
-        exact times.
+        """Create a lock whose state the calling thread can read directly, for exact timestamps.
+
+        Only acquire and release go through `Actors`.
         """
         module: Any = redbolt.asyncio if self.has_tasks else redbolt
         if self.kind == INSTALLED:
@@ -61,7 +64,7 @@ class PausingWorker:
         return module.RedLock(self.urls, name, lease, thread_local=False)
 
     def pause(self, where: str) -> None:
-        """Sleep, more often briefly than for long. The end of the history cuts a pause short."""
+        """Sleep for a random, log-uniformly distributed time. Pauses are shorter near the end of the run."""
         seconds = MIN_PAUSE * (MAX_PAUSE / MIN_PAUSE) ** random.random()
         seconds = max(MIN_PAUSE, min(seconds, self.until - time.monotonic()))
         time.sleep(seconds)

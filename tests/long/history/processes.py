@@ -19,7 +19,7 @@ __all__ = ["collect_claims", "read_worker_output", "start_worker"]
 def start_worker(
     stack: ExitStack, settings: dict[str, Any], module: str = "lock_worker"
 ) -> subprocess.Popen[str]:
-    """Start a process that acquires and releases locks. It is killed with the stack."""
+    """Start a process that acquires and releases locks. Closing the ExitStack kills it."""
     argv = [sys.executable, "-m", f"tests.long.history.{module}", json.dumps(settings)]
     worker = subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stack.callback(worker.kill)

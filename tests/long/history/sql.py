@@ -23,7 +23,10 @@ WORKERS, LEASE = 4, 1.0
 
 
 def work(url, number, hold_counts, victim, stop, results):
-    """Worker ``victim`` stops itself once, between its read and its write."""
+    """Increment the counter under the lock until ``stop`` is set, and report the hold spans.
+
+    The worker whose number is in ``victim`` sends itself SIGSTOP between its read and its write.
+    """
     spans = []
     while not stop.value:
         with suppress(LockError, psycopg.Error), Lock(url, "hot", LEASE) as lock:

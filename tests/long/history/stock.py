@@ -1,4 +1,4 @@
-"""Processes that share two stocks while they, the server and the network fail, and the checks afterwards.
+"""Processes share two stocks under process, server and network faults. Then the results are checked.
 
 The server keeps its data. `stock_worker` makes the calls. One stock has a log, which `stock_log` replays. The
 other has none, so that its sales take the script's fast path; `stock_sums` adds up its quantities. For both,
@@ -56,9 +56,9 @@ __all__ = ["STOCK_HISTORIES", "run_stock_history"]
 LONG_FAULT = 0.6  # seconds
 OLD_RELEASE = "0.1.0-4"
 POST_UPGRADE_CALLS = ("change", "refund", "reset_limits")
-"""The calls that must wait until no process of that release is left."""
+"""The methods that may be called only after the last process of `OLD_RELEASE` has been upgraded."""
 NEW_CALLS = (*POST_UPGRADE_CALLS, "release", "set", "adjust", "counts", "order", "reservations")
-MIN_COMPLETED_CALLS = 2000  # calls; a slow machine takes longer for them
+MIN_COMPLETED_CALLS = 2000  # the run continues until this many calls have succeeded
 FAST_PATH_SALES = "usual sales"
 MIN_EVENT_COUNTS = {
     **dict.fromkeys(("add", "take", "reserve", "confirm", "cancel", "expire", FAST_PATH_SALES), 10),
@@ -212,7 +212,7 @@ class _Audit:
         return goods
 
     def order_violations(self) -> Iterator[str]:
-        """Yield the differences between the orders and the calls' results, or an item's reservations."""
+        """Yield unexpected outcomes, non-linearizable orders, and reserved quantities that do not add up."""
         for call in self.calls:
             is_mismatch = call.outcome == "OrderMismatch" and call.event not in ("change", "refund")
             if is_mismatch or call.outcome not in (DONE, *UNKNOWN_OUTCOMES, *REFUSED_OUTCOMES):

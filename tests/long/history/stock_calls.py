@@ -33,7 +33,7 @@ LOGGED, UNLOGGED = "logged:", "unlogged:"
 LOGS = {LOGGED: "changes", UNLOGGED: None}
 """The log of each stock, by its prefix. A sale without a log takes the script's fast path."""
 
-# The reply for a cart of all items is too long for a vote.
+# Enough items that the reply for a full cart exceeds the size that the engine stores for one node's reply.
 ARTICLES = [f"article {number}" for number in range(12)]
 HOT_ARTICLES = ARTICLES[:3]
 MARKER_PREFIX, MARKER_QUANTITY = "ticket", 100
@@ -56,11 +56,11 @@ class Call:
 
     Attributes:
         event: the name of the method.
-        id: for a refund, that of the order; its own is ``refund``.
-        cart: for a read, only its articles matter.
-        prefix: that of the stock.
+        id: the call's ID. For a refund, this is the order's ID, and ``refund`` is the refund's ID.
+        cart: the quantities by item. A read uses only the items.
+        prefix: the stock's key prefix.
         outcome: `DONE`, or one of `UNKNOWN_OUTCOMES` or `REFUSED_OUTCOMES`.
-        result: what it has returned, or the ``state`` of `OrderEnded`. An order is ``[id, state, cart]``.
+        result: the return value, or the ``state`` of `OrderEnded`. An order is ``[id, state, cart]``.
         start_index, end_index: the positions of its start and its end in the call log.
     """
 
@@ -78,8 +78,10 @@ class Call:
 
     @property
     def may_have_applied_before_retry(self) -> bool:
-        """Whether a first attempt without a receipt may have taken effect, before its retry found the order
-        ended.
+        """Whether the call may have taken effect although it raised `OrderEnded`.
+
+        Its first attempt may have succeeded without leaving a receipt, and the order may have ended before
+        the retry.
         """
         is_ended = self.outcome == "OrderEnded" and self.result != "unknown"
         return is_ended and self.event in ("take", "reserve", "confirm")

@@ -44,7 +44,7 @@ class Change(NamedTuple):
 
 
 class _StockLevel(NamedTuple):
-    """The quantity of an item: in its key, in all holds, and in the holds that outlast the history."""
+    """An item's stored count, its reserved quantity, and the reserved quantity that outlasts the run."""
 
     in_key: int
     held: int
@@ -73,9 +73,9 @@ class Replay:
         available, sold: quantities by article.
         holds: by article, the last change of each open reservation, by its id.
         states: the last event of each order.
-        counts_after: for each kind of change, the counts that each of its entries has left.
-        keys: the kind of each entry.
-        levels: those of the hot articles, before the first entry and after each.
+        counts_after: by match key, the available counts after each entry with that key.
+        keys: the match key of each entry; see `_match_key`.
+        levels: the stock levels of the hot articles, before the first entry and after each entry.
         violations: the changes that must not have been made.
     """
 
@@ -88,7 +88,7 @@ class Replay:
         self.levels = [dict.fromkeys(HOT_ARTICLES, _StockLevel(0, 0, 0))]
         self.violations: list[str] = []
         self._last_ms = last_ms
-        self._carts: defaultdict[str, Counter[str]] = defaultdict(Counter)  # what each order holds
+        self._carts: defaultdict[str, Counter[str]] = defaultdict(Counter)  # each order's current cart
         self._bought = Counter[tuple[str, str]]()  # by customer and article, since the limits were reset
         self._sold_since_reset: set[str] = set()
 
@@ -105,7 +105,7 @@ class Replay:
         return sum(hold.cart[article] for hold in self.holds[article].values() if hold.until > after_ms)
 
     def limit_usage(self, customer: str, article: str, after_ms: int = 0) -> int:
-        """How much counts towards the limit of a customer, with the reservations that end after this time."""
+        """Return a customer's purchases of an item, plus the reservations that end after ``after_ms``."""
         own = [hold for hold in self.holds[article].values() if hold.customer == customer]
         return self._bought[customer, article] + sum(one.cart[article] for one in own if one.until > after_ms)
 
@@ -146,7 +146,7 @@ class Replay:
 
     def _apply_difference(self, change: Change, difference: dict[str, int]) -> None:
         self.available.update(difference)
-        # A change also lists, with 0, the articles that another change has removed meanwhile.
+        # Compare as Counters to ignore zeros: an entry lists 0 for items that a concurrent change removed.
         if change.difference is not None and Counter(change.difference) != Counter(difference):
             self.violations.append(f"{change} has changed the counts by {difference}")
 
@@ -224,7 +224,7 @@ def _group_by_key(calls: Iterable[Call]) -> dict[_MatchKey, list[Call]]:
 
 
 def _clamp_to_zero(counts: Mapping[str, int]) -> dict[str, int]:
-    """After a `set`, a count may be negative. Releases differ in whether they report negative counts."""
+    """Replace negative counts, which a `set` can cause, with 0. Only some releases report them."""
     return {article: max(0, count) for article, count in counts.items()}
 
 
@@ -266,11 +266,11 @@ def _entry_count_bounds(equal_calls: list[Call], confirms: list[Call]) -> tuple[
     max_entries = len(done) + sum(
         call.outcome in UNKNOWN_OUTCOMES or call.may_have_applied_before_retry for call in equal_calls
     )
-    if event == "extend":  # it writes nothing once the goods are sold
+    if event == "extend":  # extending a sold order writes no log entry
         return sum(all(call.end_index < one.start_index for one in confirms) for call in done), max_entries
-    if event == "change":  # it writes nothing if the order has that cart
+    if event == "change":  # a change to the current cart writes no log entry
         return 0, max_entries
-    if event in ("cancel", "release"):  # only one may return True
+    if event in ("cancel", "release"):  # only one of the calls may end the order and return True
         return len(done), min(max_entries, 1)
 
     has_id = equal_calls[0].refund if event == "refund" else equal_calls[0].id
@@ -306,7 +306,7 @@ def inconsistent_reads(calls: list[Call], replay: Replay) -> Iterator[str]:
 
 
 def _is_consistent_read(read: Call, levels: Mapping[str, _StockLevel]) -> bool:
-    """Whether a read can have found these levels. Any short hold may have expired without an entry."""
+    """Whether a read's result matches these levels, allowing for expiries that are not logged yet."""
     for article in read.cart:
         in_key, held, held_for_long = levels[article]
         available, reserved = read.result[article] if read.event == "counts" else (read.result, None)

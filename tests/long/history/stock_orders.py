@@ -20,7 +20,7 @@ __all__ = ["non_linearizable_orders"]
 _ORDER_EVENTS = ("take", "reserve", "confirm", "extend", "change", "cancel", "release", "refund", "order")
 _SHORTAGE_OUTCOMES = ("OutOfStock", "OverLimit")
 _STATES_WITHOUT_ORDER = {"unknown": ("unknown",), "barred": ("unknown", "cancelled")}
-"""The `OrderEnded.state` for an id without an order. It is barred if it was cancelled while unknown."""
+"""The allowed `OrderEnded.state` values for an id without an order. "barred": cancelled before any use."""
 
 
 class _Order(NamedTuple):
@@ -38,7 +38,7 @@ def _frozen(cart: Mapping[str, int]) -> frozenset[tuple[str, int]]:
 
 
 def _apply(order: _Order, call: Call) -> tuple[str, _Order]:
-    """The outcome of a call if there are enough goods, and the order afterwards."""
+    """Return the model's outcome of a call and the resulting order, assuming that the stock suffices."""
     event = call.event
     is_reserved = order.state == "reserved"
     if event == "order" or call.refund in order.refunds:

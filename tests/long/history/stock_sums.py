@@ -25,7 +25,7 @@ def marker_of(call: Call) -> str | None:
 def count_mismatches(
     calls: Iterable[Call], on_hand: Mapping[str, int], sold: Mapping[str, int]
 ) -> Iterator[str]:
-    """The calls that were made too often or too rarely, and the articles that do not add up.
+    """Yield a message for each call that was applied a wrong number of times, and each wrong final count.
 
     Args:
         calls: all calls of the stock.

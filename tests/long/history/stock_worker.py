@@ -1,7 +1,8 @@
 """One process that calls two stocks, from threads and tasks, and logs the results.
 
-Some orders belong to one caller. Others are named after the time, so that several processes repeat, change,
-confirm and cancel them at once. This also runs on an earlier release, so it imports little.
+Some orders belong to one caller. Other order IDs are derived from the current time, so that several processes
+retry, change, confirm and cancel the same order at once. This module also runs on earlier releases, so it
+imports little.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from tests.long.history.stock_calls import (
 )
 
 MEAN_INTERVAL = 0.004  # seconds between the calls of a caller, on average
-SHORT_TIMEOUT = 0.1  # seconds that some workers wait for an outcome, so that short faults leave it unknown
+SHORT_TIMEOUT = 0.1  # seconds; with this node timeout, even short faults cause OutcomeUnknown
 FIRST_CALL_WEIGHTS = {"add": 16, "set": 3, "adjust": 4, "take": 24, "reserve": 40, "reset_limits": 1.5}
 READ_WEIGHTS = {"available": 3, "counts": 6, "reservations": 2}
 """The calls with which a caller starts a new sequence, with their weights."""
@@ -66,7 +67,7 @@ def _random_ttl(rng: random.Random) -> float:
 
 
 def _first_call(rng: random.Random, name: str, is_shared: bool) -> Call:
-    """The first call of an order, a delivery or a recount; or a call that stands alone."""
+    """Return a random call that starts a sequence: a sale, a reservation, another write, or a read."""
     weights = FIRST_CALL_WEIGHTS if is_shared else FIRST_CALL_WEIGHTS | READ_WEIGHTS
     (event,) = rng.choices(list(weights), list(weights.values()))
     prefix = rng.choice(list(LOGS))
@@ -77,7 +78,7 @@ def _first_call(rng: random.Random, name: str, is_shared: bool) -> Call:
         return Call(event, cart=dict.fromkeys(articles, 0), prefix=prefix)
     if event == "reset_limits":
         return Call(event)
-    if event == "set":  # only a log shows which counts a `set` of these items has replaced
+    if event == "set":  # A `set` overwrites counts, so it can be checked only on the stock that has a log.
         return Call(event, id, _random_cart(rng, 0, 40), prefix=LOGGED)
     if event == "adjust":
         return Call(event, id, _random_cart(rng, -12, 9), prefix=LOGGED)
@@ -122,7 +123,10 @@ def _follow_up_call(rng: random.Random, first: Call) -> Call:
 
 
 def _sale_without_id(rng: random.Random, sale: Call, name: str) -> Iterator[Call]:
-    """Deliver a marker item, and sell it with the cart. A retry of the delivery must not hide that sale."""
+    """Yield calls that add a marker item and sell it with the cart, sometimes followed by a retried add.
+
+    The retry must not change the marker's count, which shows how often the sale was applied.
+    """
     marker = f"{MARKER_PREFIX} {name}"
     delivery = Call(rng.choice(("add", "set")), name, {marker: MARKER_QUANTITY}, prefix=sale.prefix)
     yield delivery
@@ -156,8 +160,9 @@ def _invoke(stock: Any, call: Call) -> Any:
 
 
 def _serialise_result(call: Call, result: Any, started: datetime) -> Any:
-    """Convert a result for the log, with each order as its id, state and cart. The server has the
-    same clock.
+    """Convert a result for the log, with each order as its id, state and cart.
+
+    Overdue reservations are flagged by local time, since the server runs on the same machine.
     """
 
     def serialise(order: Any) -> list[object]:
@@ -175,7 +180,7 @@ class _StockWorker:
     def __init__(self, settings: dict[str, Any]) -> None:
         self.settings = settings
         self.name: str = settings["name"]
-        # One worker of each engine; one of the two has tasks.
+        # Workers 1 and 2 get the short timeout, which covers both engines, and both threads and tasks.
         self.has_short_timeout = self.name.startswith(("1.", "2."))
         self.log = os.open(settings["log"], os.O_WRONLY | os.O_APPEND)
 

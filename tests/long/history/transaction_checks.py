@@ -17,8 +17,8 @@ class ReportedOutcome(NamedTuple):
             caller was killed before it got an outcome; "raised" if its code raised an exception; "read" for
             a plain block; "overtaken" if another caller wrote while it held the lock; "contradicted" if
             ``was_written`` disagrees with the outcome. Other values only count events.
-        number: the number that it has written, if it was; or the one that it had read when it raised.
-        last: the name that it had read when it raised.
+        number: the sequence number that the transaction wrote, or that it had read when it raised.
+        last: the name of the previous transaction, as read by a transaction that raised.
     """
 
     name: str

@@ -124,7 +124,7 @@ class TransactionWorker:
     """One process; ``settings`` come from `tests.long.history.transactions`."""
 
     forms = (("update", 12), ("block", 6), ("plain block", 1))
-    """The forms of its sales, and how often each is used."""
+    """The locking styles that a sale can use, with their weights."""
 
     def __init__(self, settings: dict[str, Any]) -> None:
         self.settings = settings
@@ -252,8 +252,9 @@ class TransactionWorker:
 
     @contextlib.contextmanager
     def block(self, sale: Sale, lock: Any, held: Any) -> Iterator[None]:
-        """The body of a ``with`` block, around its sleep. A plain block only reads, because nothing would
-        stop a late write.
+        """Wrap the sleep inside a ``with`` block: check exclusion afterwards, then make the sale.
+
+        A plain block only reads, because nothing would stop its write after the lease has expired.
         """
         is_plain = sale.form == "plain block"
         lease, last = (lock.lease, self.get(LAST)) if is_plain else (held.lease, held[LAST])

@@ -30,7 +30,7 @@ stock:
 
 @contextmanager
 def reordering_proxy(node: LocalNode) -> Iterator[tuple[str, int]]:
-    """Yield the address of the proxy. If the server is slow, it answers with an error of its own."""
+    """Start twemproxy, and yield its address. It replies with an error if the server takes over 250 ms."""
     assert PROGRAM is not None, "nutcracker is not installed"
     with socket.create_server((HOST, 0)) as first, socket.create_server((HOST, 0)) as second:
         port, stats_port = (each.getsockname()[1] for each in (first, second))

@@ -27,7 +27,7 @@ class Client:
     def __init__(self, number, url, name, holds_until_lost):
         self.lock = zookeeper.Lock(
             url, name, SESSION_TIMEOUT + number / 1000, blocking_timeout=BLOCKING_TIMEOUT
-        )  # a distinct timeout gives it its own session
+        )  # a distinct timeout gives each client its own session
         self.holds_until_lost, self.spans, self.late_calls, self.held_at = holds_until_lost, [], [], 0.0
         self.last_outcome = None
 

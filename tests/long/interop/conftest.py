@@ -118,5 +118,5 @@ def java_redisson(java_peer: JavaPeer) -> Iterator[Callable[..., JavaRedisson]]:
 
 @pytest.fixture
 def java(valkey: LocalNode, java_redisson: Callable[..., JavaRedisson]) -> JavaRedisson:
-    """The client of Redisson."""
+    """A client of Redisson for Java, connected to the `valkey` server."""
     return java_redisson(valkey)

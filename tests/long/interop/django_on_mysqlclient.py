@@ -1,5 +1,6 @@
-"""Locks in a Django project. Arguments: its settings for the database, as JSON. Prints the lock timeout of
-each connection that the application gets afterwards.
+"""Takes a lock in Django, then prints the innodb_lock_wait_timeout of the application's connections.
+
+The argument is Django's database settings, as JSON.
 """
 
 import json

@@ -56,7 +56,7 @@ class NodeRedlock:
         return RedlockLock(self._peer, reply)
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close this client's connections."""
         self._peer.call("close", client=self._client)
 
 
@@ -129,7 +129,7 @@ class NodeRedisson:
         return RedissonLock(self, name, client_id)
 
     def close(self) -> None:
-        """Close its connections and stop its watchdog."""
+        """Close this client's connections and stop its watchdog."""
         self.peer.call("close", client=self.number)
 
 

@@ -1,7 +1,8 @@
-"""Bugs of other lock libraries, as described in their public bug reports, do not occur here: the reports that
-involve a server, data or a lock of another program.
+"""Checks that redbolt does not have the bugs that users of other lock libraries have reported.
 
-Each comment names the project and the number of its report.
+This file covers the reports that involve another program's server, data or lock.
+
+The comment above each test names the GitHub repository and the issue number.
 """
 
 from __future__ import annotations
@@ -100,7 +101,7 @@ def assert_setup_error(urls: list[str], engine_kind: str, *expected_texts: str) 
                 assert text in str(caught.value)
 
 
-# mike-marcacci/node-redlock 50
+# Guards against the bug in mike-marcacci/node-redlock issue 50.
 @pytest.mark.parametrize("count", [1, 3])
 def test_a_server_without_set_options_raises_setup_error(engine_kind: str, count: int) -> None:
     def answer(argv: Argv) -> bytes:
@@ -114,7 +115,7 @@ def test_a_server_without_set_options_raises_setup_error(engine_kind: str, count
         assert_setup_error([node.url for node in old], engine_kind, "syntax error")
 
 
-# mike-marcacci/node-redlock 304
+# Guards against the bug in mike-marcacci/node-redlock issue 304.
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_port_of_a_sentinel_raises_setup_error(
     engine_kind: str, nodes: LocalNodes, sentinels: list[Address], count: int
@@ -138,7 +139,7 @@ def dump_with_ttl(node: LocalNode) -> tuple[Any, int]:
         return client.dump("x"), int(client.pttl("x"))
 
 
-# joanvila/aioredlock 82, mike-marcacci/node-redlock 195
+# Guards against the bugs in joanvila/aioredlock issue 82 and mike-marcacci/node-redlock issue 195.
 @pytest.mark.parametrize("data_type", DATA)
 def test_lock_leaves_existing_data_under_its_key_unchanged(
     engine_kind: str, node: LocalNode, data_type: str
@@ -166,7 +167,7 @@ def test_lock_leaves_existing_data_under_its_key_unchanged(
     assert dump_with_ttl(node) == before
 
 
-# joanvila/aioredlock 82, mike-marcacci/node-redlock 195
+# Guards against the bugs in joanvila/aioredlock issue 82 and mike-marcacci/node-redlock issue 195.
 @pytest.mark.parametrize("data_type", DATA)
 @pytest.mark.parametrize("call", [Lock.release, Lock.reacquire, lambda lock: lock.extend(60)])
 def test_data_written_over_a_held_lock_survives_release_and_extend(
@@ -180,13 +181,14 @@ def test_data_written_over_a_held_lock_survives_release_and_extend(
     with pytest.raises(LockLost):
         call(lock)
     assert not lock.held
-    assert lock.acquire(blocking=False) is False  # deletes that the loss has caused are complete by now
+    # This round trip also ensures that any cleanup after the loss has reached the server.
+    assert lock.acquire(blocking=False) is False
     assert dump_with_ttl(node) == before
 
 
 @pytest.fixture
 def redis_py_lock(node: LocalNode) -> Iterator[Any]:
-    """A held lock of redis-py with the same name."""
+    """A redis-py lock that holds the key "name" during the test."""
     with redis.Redis.from_url(node.url) as client:
         lock = client.lock("name", timeout=60)
         assert lock.acquire(blocking=False)
@@ -198,7 +200,7 @@ def set_call_count(node: LocalNode) -> int:
     return int(raw(node, "INFO", "commandstats").get("cmdstat_set", {"calls": 0})["calls"])
 
 
-# redis/redis-py 498, jazzband/django-redis 596
+# Guards against the bugs in redis/redis-py issue 498 and jazzband/django-redis issue 596.
 @pytest.mark.timing
 @pytest.mark.parametrize("given_in", ["constructor", "call", "call over constructor"])
 @pytest.mark.usefixtures("redis_py_lock")
@@ -220,7 +222,7 @@ def test_blocking_timeout_limits_the_wait(engine_kind: str, node: LocalNode, giv
             assert elapsed < 0.6 + 2 * TOLERANCE
 
 
-# redis/redis-py 498, jazzband/django-redis 596
+# Guards against the bugs in redis/redis-py issue 498 and jazzband/django-redis issue 596.
 @pytest.mark.timing
 @pytest.mark.usefixtures("redis_py_lock")
 def test_non_blocking_acquire_returns_immediately(engine_kind: str, node: LocalNode) -> None:
@@ -234,7 +236,7 @@ def test_non_blocking_acquire_returns_immediately(engine_kind: str, node: LocalN
     assert time.monotonic() - started >= 0.2
 
 
-# redis/redis-py 498, jazzband/django-redis 596
+# Guards against the bugs in redis/redis-py issue 498 and jazzband/django-redis issue 596.
 @pytest.mark.slow
 @pytest.mark.usefixtures("redis_py_lock")
 @pytest.mark.timing
@@ -258,7 +260,7 @@ def test_sleep_option_sets_the_backoff_between_polling_attempts(
         assert attempts[0.15, 0.01] >= 6
 
 
-# redis/redis-py 498, jazzband/django-redis 596
+# Guards against the bugs in redis/redis-py issue 498 and jazzband/django-redis issue 596.
 @pytest.mark.timing
 def test_the_given_token_and_ttl_are_used(engine_kind: str, node: LocalNode) -> None:
     def assert_ttl(expected_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Django with its default driver for MySQL, which has no wheels, and with a pooling backend."""
+"""SQL locks in Django with the real mysqlclient driver, with and without a pooling backend."""
 
 import json
 import os

@@ -122,7 +122,7 @@ def test_call_to_a_hung_peer_times_out_and_close_kills_the_peer(
 def test_a_peer_ends_with_the_process_that_started_it(driver: Callable[[str], Path]) -> None:
     with Peer(driver("serve({});")) as peer:
         assert peer._process.stdin is not None
-        peer._process.stdin.close()  # as the system does when a process is killed
+        peer._process.stdin.close()  # simulates the death of the parent process
         assert peer._process.wait(5 * SLACK) == 0
 
 
@@ -219,7 +219,7 @@ def test_node_redlock_distinguishes_a_held_lock_from_a_missing_quorum(
 def test_npm_redlock_waiter_is_blocked_by_keys_from_its_own_failed_attempts(
     valkeys: LocalNodes, node_redlock: Callable[..., NodeRedlock]
 ) -> None:
-    """The reason why no test lets npm redlock wait while other clients use the same servers."""
+    """This flaw of npm redlock is why no test lets it wait while other clients use the same servers."""
     a, b, c = three = list(valkeys)[:3]
     for taken in (b, c):
         raw(taken, "SET", "name", "mine")
@@ -227,7 +227,7 @@ def test_npm_redlock_waiter_is_blocked_by_keys_from_its_own_failed_attempts(
         raw(server, "CONFIG", "RESETSTAT")
 
     def free(server, after) -> None:
-        """Delete the key, but first let a slow server refuse the attempt that ``after`` has granted."""
+        """Delete the key on ``server``, once it has refused the attempt that server ``after`` granted."""
         attempts = command_calls(after, "EVALSHA")
         eventually(lambda: command_calls(server, "EVALSHA") > attempts + 1)
         raw(server, "DEL", "name")
@@ -300,7 +300,8 @@ def test_a_redisson_unlock_notifies_the_waiters(
         latency = waiting.ended_at() - unlocked_at
         assert latency >= 0
         with timing_check():
-            assert latency < TOLERANCE  # the lease had 30 s left
+            # The notification woke the waiter, since the lease still had 30 s left.
+            assert latency < TOLERANCE
         message = eventually(lambda: listener.get_message(ignore_subscribe_messages=True))
     assert message["data"] == b"0"
     assert theirs.is_held()
@@ -322,7 +323,7 @@ def test_a_redisson_waiter_waits_for_a_notification_or_lease_expiry(
     assert theirs.hold_count() == 1
     third = node_redisson(node).lock("name")
     assert third.try_lock(wait_ms=20) is False
-    third.lock(lease_ms=1000)  # nothing is published: the lease of 1 s expires
+    third.lock(lease_ms=1000)  # succeeds without a notification, when the holder's 1 s lease expires
     assert not theirs.is_held()
     assert third.is_held()
 

@@ -42,7 +42,7 @@ class LockAdapter(Protocol):
         """Set a new lease length. Returns whether the lock was still held (None: not supported)."""
 
     def close(self) -> None:
-        """Close its connections."""
+        """Close the library's connections."""
 
 
 class RedboltAdapter:
@@ -87,7 +87,7 @@ class RedboltAdapter:
 
 
 class RedisPyAdapter:
-    """redis-py's Lock."""
+    """A `LockAdapter` for redis-py's Lock."""
 
     def __init__(self, server: LocalNode) -> None:
         self._client = redis.Redis.from_url(server.url, socket_timeout=5 * SLACK)
@@ -118,7 +118,7 @@ class RedisPyAdapter:
 
 
 class RedlockPyAdapter:
-    """redlock-py's Redlock."""
+    """A `LockAdapter` for redlock-py's Redlock."""
 
     def __init__(self, servers: list[LocalNode]) -> None:
         timeout = 5 * SLACK
@@ -146,7 +146,7 @@ class RedlockPyAdapter:
 
 
 class NodeRedlockAdapter:
-    """npm redlock."""
+    """A `LockAdapter` for npm redlock."""
 
     _lock: RedlockLock
 
@@ -170,7 +170,7 @@ class NodeRedlockAdapter:
         return self._lock.extend(ttl_ms)
 
     def close(self) -> None:
-        pass  # the fixture closes them
+        pass  # the node_redlock fixture closes the connections
 
 
 @dataclass(frozen=True)
@@ -253,7 +253,7 @@ class Scenarios:
         token = pair.first.acquire("name", 10_000)
         assert token
         before = pair.wait_for_token("name", token)
-        for _ in range(3):  # later attempts would reveal a delayed delete by an earlier refused one
+        for _ in range(3):  # Repeat, so that a delayed delete by an earlier refused attempt would be noticed.
             assert pair.second.acquire("name", 60_000) is None
             assert pair.keys("name") == before
         assert pair.first.release() is not False
@@ -279,7 +279,7 @@ class Scenarios:
         assert pair.keys("name") == before
         assert not pair.first.release()
         assert pair.keys("name") == before
-        # Its connections have executed all earlier commands.
+        # This round trip ensures that the servers have executed the stale holder's earlier commands.
         assert pair.first.acquire("name", 60_000) is None
         assert pair.keys("name") == before
         assert pair.second.release() is not False
@@ -399,7 +399,7 @@ def test_concurrent_libraries_never_hold_the_lock_together(
             # One attempt at a time: an npm redlock that waits keeps the minority of nodes that it won.
             eventually(lambda: adapter.acquire("name", 30_000), 20, f"{adapter} gets it")
             holders.append(adapter)
-            raw(nodes[4], "PING")  # other threads may run during the request
+            raw(nodes[4], "PING")  # blocking I/O gives a second holder the chance to overlap
             snapshots.append(list(holders))
             holders.remove(adapter)
             assert adapter.release() is not False

@@ -17,7 +17,7 @@ from tests.support.redisson import JavaPeer, JavaRedisson
 from tests.support.timing_checks import timing_check
 
 MAX_WAKE_LATENCY = 0.05 * SLACK
-"""Seconds from the end of a release on one side to the end of the acquire on the other one."""
+"""The most seconds allowed from one library's release to the other library's acquire."""
 QUEUE = "redisson_lock_queue:{name}"
 
 
@@ -64,7 +64,7 @@ def test_read_and_write_locks_exclude_each_other_across_redbolt_and_redisson(
 
 
 def test_redisson_read_unlock_keeps_the_redbolt_read_lock(ours: Actors, java: JavaRedisson) -> None:
-    """Redisson deletes the lock if it finds no lease of another reader."""
+    """Redisson deletes the lock unless it finds another reader's lease, so it must recognize redbolt's."""
     lock, actor = ours.lock("ReadWriteLock"), ours.new()
     read, write = java.lock("name", "1", "read"), java.lock("name", "2", "write")
     actor.do(lock.read.acquire)

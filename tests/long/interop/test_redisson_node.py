@@ -23,7 +23,7 @@ NAMES = ["name", "{tag}name", "замо́к 🔒"]
 
 @pytest.fixture
 def lock_server(engine_kind: str, node: LocalNode) -> LockServer:
-    """The redbolt side, on each kind of server in turn."""
+    """A helper that creates and inspects redbolt locks, for each engine and server type."""
     return LockServer(node, engine_kind)
 
 
@@ -115,7 +115,7 @@ def assert_same_server_state(
         owner_format = (
             re.sub(rb"[0-9a-f]", b"x", client.partition(b"@")[0]),
             number.isdigit(),
-        )  # redbolt's owner ID also names its host
+        )  # ignores the host name that only redbolt adds to its owner ID
         left = lock_server.ask("PTTL", name)
         assert ttl_ms - 2000 * SLACK < left <= ttl_ms
         return (
@@ -356,7 +356,7 @@ def test_concurrent_redbolt_and_node_redisson_callers_never_overlap(
 
     def critical_section(who: str) -> None:
         inside.append(who)
-        raw(lock_server.node, "PING")  # other threads may run during the request
+        raw(lock_server.node, "PING")  # blocking I/O gives a second holder the chance to overlap
         snapshots.append(list(inside))
         inside.remove(who)
 

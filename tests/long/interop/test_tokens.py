@@ -67,14 +67,14 @@ class ManagerAdapter:
 
 @pytest.fixture(params=[LockerAdapter, ManagerAdapter])
 def token_api(request: pytest.FixtureRequest, engine_kind: str, servers: list[LocalNode]) -> TokenApi:
-    """Each of the two APIs in turn, on these servers."""
+    """An adapter for `Locker`, or for `RedLock` as a lock manager, on the test's servers."""
     created: TokenApi = request.param(servers, engine_kind)
     return created
 
 
 @pytest.fixture(params=[1, 3, 5])
 def servers(request: pytest.FixtureRequest, nodes: LocalNodes) -> list[LocalNode]:
-    """The servers of a test, of each kind in turn."""
+    """One, three or five servers, of each server type."""
     count: int = request.param
     return list(nodes)[:count]
 
@@ -187,7 +187,7 @@ def test_redlock_py_lock_can_be_extended_and_released_by_token(
     theirs.unlock(peer_lock)
     new_token = token_api.acquire(name, 10_000)
     assert new_token is not None
-    theirs.unlock(peer_lock)  # too late: the lock has another holder
+    theirs.unlock(peer_lock)  # a stale unlock must not free the new holder's lock
     wait_for_value(servers, new_token.encode(), name)
 
 

@@ -13,7 +13,7 @@ from tests.long.mutants.catalogue import MUTANTS, Mutant
 from tests.long.mutants.outcome import Outcome, run_pytest
 from tests.long.mutants.workspace import SWITCH_VARIABLE, build, copy_repository, mutated
 
-CONCURRENCY = 4  # failing tests mostly wait
+CONCURRENCY = 4  # mutants that run in parallel; failing tests spend most of their time waiting
 
 
 def run_mutant(built_copy: Path, mutant: Mutant) -> Outcome:

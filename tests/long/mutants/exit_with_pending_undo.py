@@ -9,7 +9,8 @@ import time
 
 def main(url: str, engine_kind: str) -> None:
     started: list[int] = []
-    atexit.register(lambda: print(time.monotonic_ns() - started[0]))  # before the import, so it runs last
+    # Register this hook before importing redbolt, so that it runs after redbolt's exit hooks.
+    atexit.register(lambda: print(time.monotonic_ns() - started[0]))
     import redbolt
 
     lock = redbolt.Lock(url, "name", 60, engine=engine_kind)

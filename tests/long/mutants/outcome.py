@@ -43,7 +43,7 @@ class Outcome(NamedTuple):
 
 
 def _engines_of(case: str) -> set[str]:
-    """The engine among the parameters of a case. A case without one tests code that both share."""
+    """Return the engine named in a case's parameters, or both engines if the case names none."""
     parameters = re.findall(r"\w+", case.partition("[")[2])
     return set(ENGINES).intersection(parameters) or set(ENGINES)
 
@@ -52,7 +52,7 @@ def run_pytest(folder: Path, *arguments: str, **variables: str) -> Outcome:
     """Run pytest in `folder`, on the sources there, with additional environment variables."""
     env = {**os.environ, "PYTHONPATH": str(folder / "src"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     env |= {"COLUMNS": "320", **variables}  # pytest cuts the messages in its summary to this width
-    env.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling takes longer than most tests
+    env.pop("PYTHONDONTWRITEBYTECODE", None)  # cache bytecode: compiling takes longer than most tests
     options = ["-q", "-rfE", "--tb=short", "--color=no", "-p", "timeout", "--timeout=60"]
     command = [sys.executable, "-m", "pytest", *options, *arguments]
     result = subprocess.run(

@@ -36,7 +36,7 @@ def copy_repository(to: Path) -> None:
 
 
 def build(copy: Path) -> None:
-    """Compile the copy's native engine in place, with every mutant of it behind the switch."""
+    """Compile the copy's native engine with all native mutants. `SWITCH_VARIABLE` enables one at run time."""
     switched = [
         change._replace(new=change.new.replace("MUTATED", f"(mutant_index == {index})"))
         for index, mutant in enumerate(MUTANTS)

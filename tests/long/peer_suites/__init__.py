@@ -1,1 +1,1 @@
-"""The lock tests of other libraries, and their main jobs, run with redbolt's locks: ``make peer-suites``."""
+"""Runs other libraries' lock tests and typical workloads on redbolt's locks: ``make peer-suites``."""

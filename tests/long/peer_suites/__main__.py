@@ -29,7 +29,7 @@ from tests.long.peer_suites.suites import DROP_IN, INSTALL, STRICT, SUITES, Suit
 
 ENGINES = ("native", "pure")
 CONCURRENCY = 3
-"""Suites that run at the same time. They wait most of the time."""
+"""The number of suites that run in parallel. They spend most of their time waiting."""
 RUN_TIMEOUT = 150
 """Seconds that one run may take."""
 
@@ -125,7 +125,8 @@ def _check_run(
         problems.append(f"the library was {report['path']}")
     if report["engine"] != engine:
         problems.append(f"the engine was {report['engine']}")
-    if class_ == INSTALL:  # redis-py itself sends the commands of a pipeline, a single connection or a mock
+    # After install(), redis-py still sends the commands for pipelines, single-connection clients and mocks.
+    if class_ == INSTALL:
         has_expected_counts = bool(counts["ours"]) == (suite.is_pooled and not suite.pipelined)
     else:
         has_expected_counts = counts["ours"] and counts["theirs"] == (

@@ -30,7 +30,7 @@ class Sdist:
 
     @property
     def folder(self) -> Path:
-        """The folder into which it is unpacked."""
+        """The folder into which the sdist is unpacked."""
         return BUILD / f"{self.name}-{self.version}"
 
     @property
@@ -55,7 +55,7 @@ def fetch(sdists: Iterable[Sdist], python: Path) -> None:
         for line in lines:  # one at a time, since pip refuses two versions of a package
             pinned = Path(folder) / "pinned.txt"
             pinned.write_text(line)
-            # pip runs the build system of each sdist to get its metadata; the environment contains these.
+            # To read an sdist's metadata, pip runs its build backend, which is installed in this environment.
             pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", str(python)]
             subprocess.run([*pip, *PIP_DOWNLOAD.split(), "--dest", str(BUILD), "-r", str(pinned)], check=True)
         for sdist in missing:
@@ -63,6 +63,7 @@ def fetch(sdists: Iterable[Sdist], python: Path) -> None:
             if found != sdist.sha256:
                 raise SystemExit(f"{sdist.archive} has the hash {found}, not {sdist.sha256}; remove it")
             with tarfile.open(sdist.archive) as archive:
-                archive.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
+                # Data_filter exists since Python 3.11.4.
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)
                 archive.extractall(folder)
             (Path(folder) / sdist.folder.name).rename(sdist.folder)

@@ -84,7 +84,7 @@ def test_an_atexit_handler_can_release_the_lock(engine_kind: str, valkeys: Local
 def test_a_pending_undo_reaches_the_nodes_when_the_program_exits(
     engine_kind: str, valkeys: LocalNodes, where: str
 ) -> None:
-    """The library sends such a delete to undo an interrupted or cancelled call."""
+    """An undo is the background delete that the library sends after an interrupted or cancelled call."""
     urls = [node.url for node in valkeys]
     assert run_until_exit(urls, engine_kind, f"with a delete that nobody waits for{where}") == (0, "")
     assert_servers_empty(urls)
@@ -154,9 +154,10 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
         elapsed = time.monotonic() - started
         assert output == ""
         with timing_check():
-            assert "on_lost was called" not in errors  # a stall can outlast the rest of a lease
+            assert "on_lost was called" not in errors  # on a stalled machine, a lease can really expire
         assert process.returncode == EXIT_CODES[how]
-        errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)  # after two seconds of the outage
+        # Ignore the warning that a waiter logs after two seconds of an outage.
+        errors = re.sub(r"(?m)^still waiting for lock .*\n", "", errors)
         if how == "by an exception":
             assert errors.endswith("KeyError: 'the program itself'\n")
             assert errors.count("Traceback") == 1
@@ -167,7 +168,8 @@ def test_a_process_with_renewed_locks_exits_promptly_and_stops_renewal(
             assert elapsed < (0.2 + 0.5) * SLACK
         if fault in ("none", "half-open"):
             ttls = [raw(node, "PTTL", name.replace(" ", "-")) for node in valkeys for name in HOLDING_STYLES]
-            assert all(ttl != -1 and ttl <= 1500 * SLACK for ttl in ttls), ttls  # no longer renewed
+            # Each key expires within one lease, since nothing renews it after the exit.
+            assert all(ttl != -1 and ttl <= 1500 * SLACK for ttl in ttls), ttls
             with timing_check():
                 assert min(ttls) > 0, ttls
 

@@ -29,7 +29,9 @@ def test_repeated_node_faults_leak_no_memory(engine_kind: str, fault: str, valke
         program("footprint", "rounds", urls=setup.urls, engine_kind=engine_kind) as process,
     ):
         assert process.stdout is not None
-        while growing and len(measured) < MAX_ROUNDS:  # caches fill during the first rounds; a leak goes on
+        # Repeat until the growth stops: caches fill only in the first rounds, but a leak grows in every
+        # round.
+        while growing and len(measured) < MAX_ROUNDS:
             setup.start_fault()
             send_line(process)
             expect(process, "used")

@@ -89,7 +89,7 @@ def test_fork_in_a_signal_handler_during_a_request_is_safe(
     assert_no_locks_left(urls)
 
 
-@pytest.mark.timing  # the first rounds must end before the signal, 50 ms later
+@pytest.mark.timing  # the program's first attempts must finish before its signal arrives after 50 ms
 def test_fork_in_a_signal_handler_between_two_requests_is_safe(engine_kind: str, urls: list[str]) -> None:
     with program("forks", "in_a_handler", urls=urls, engine_kind=engine_kind, waiting=True) as process:
         expect(process, "ready")
@@ -145,7 +145,7 @@ def test_fork_is_safe_at_any_moment_of_requests_and_renewals(engine_kind: str, v
     with program(
         "forks_with_renewal", "at_any_moment", urls=urls, engine_kind=engine_kind, times=100
     ) as process:
-        finish(process, 60, may_lose=r"kept \d")  # the leases of these locks last only 90 ms
+        finish(process, 60, may_lose=r"kept \d")  # a stall can expire the 90 ms leases of the "kept" locks
 
 
 @pytest.mark.timing

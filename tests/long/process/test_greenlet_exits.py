@@ -122,9 +122,10 @@ def test_the_exit_is_clean_while_a_lease_follows_a_moving_slot(holder_process):
 @each_library
 def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(holder_process, kind, request):
     database = request.getfixturevalue(kind)
-    database.admin("DROP TABLE IF EXISTS redbolt_locks")  # it may have the lease of an earlier case
+    # The table may still contain a lease from an earlier test case.
+    database.admin("DROP TABLE IF EXISTS redbolt_locks")
     with FaultProxy(("127.0.0.1", database.port)) as proxy:
-        # Under eventlet, psycopg waits in C code instead of the hub.
+        # Pass hubs=0, since under eventlet psycopg waits in C code instead of in a hub.
         with holder_process(database.url_of(port=proxy.port), proxy.reset_connections, hubs=0):
             stall_new_connections(proxy)
 
@@ -158,4 +159,6 @@ def test_a_thread_that_is_stuck_delays_the_exit_no_longer_than_guaranteed(librar
     with program("greenlet_exits", "exit_with_stuck_thread", patch_first_flags(library)) as child:
         delay = float(finish(child))
     with timing_check():
-        assert delay < 1.5 * SLACK  # T + 0.5 seconds; it includes a part of the finalization
+        # The guarantee is the node timeout plus 0.5 s. The measured delay also includes part of Python's
+        # shutdown.
+        assert delay < 1.5 * SLACK

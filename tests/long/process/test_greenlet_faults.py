@@ -18,7 +18,7 @@ from tests.support.programs.greenlets import patch_first_flags
 pytestmark = [pytest.mark.slow, each_library]
 NAME = "invoice"
 SHORT_LIVED_LOCKS = r"\{invoice\}:\d+:\d+"
-"""The locks of the busy greenlets. A failover loses those that have not reached the replica."""
+"""Matches the names of the busy greenlets' locks, which a failover may lose before they are replicated."""
 
 
 @pytest.fixture(params=["busy", "blocked"])

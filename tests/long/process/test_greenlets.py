@@ -51,7 +51,7 @@ def require(*packages: str) -> None:
 
 @pytest.fixture(autouse=True)
 def _no_guard_zones_on_the_stack(monkeypatch):
-    """greenlet copies the C stack. This option moves AddressSanitizer's guard zones to the heap."""
+    """Move AddressSanitizer's stack guard zones to the heap, since greenlet copies the C stack."""
     monkeypatch.setenv("ASAN_OPTIONS", "detect_stack_use_after_return=1", prepend=":")
 
 
@@ -181,7 +181,7 @@ def test_lease_is_renewed_while_all_greenlets_are_blocked(library, mode, valkey,
         custom_connect=mode == "dials",
     )
     assert is_kept
-    assert new_threads <= 2  # gevent has a thread for name resolution
+    assert new_threads <= 2  # the watchdog, and gevent's thread for name resolution
 
 
 @pytest.mark.slow

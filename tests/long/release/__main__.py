@@ -20,7 +20,7 @@ ACTIONLINT = "github.com/rhysd/actionlint/cmd/actionlint@v1.7.12"
 
 
 def actionlint() -> str | Path:
-    """The command that checks workflows: this machine's, one from conda-forge, or one that Go compiles."""
+    """Return the path of actionlint. If it is missing, install it with micromamba or Go."""
     tools = ROOT / "build" / "release"
     for found in (shutil.which("actionlint"), tools / "bin" / "actionlint"):
         if found is not None and Path(found).exists():
@@ -37,14 +37,14 @@ def actionlint() -> str | Path:
 
 
 def check_workflows() -> str:
-    """The workflows are well-formed."""
+    """Check the GitHub workflow files with actionlint."""
     files = sorted((ROOT / ".github" / "workflows").glob("*.yml"))
     run(actionlint(), *files)
     return f"{len(files)} are well-formed"
 
 
 def without_containers(job: dict) -> dict:
-    """The job with a cibuildwheel that only lists its wheels, so that there is nothing to upload."""
+    """Return a copy of the job in which cibuildwheel only lists its wheels, and nothing is uploaded."""
     *preparation, build, _upload = job["steps"]
     listing = {"run": f"{build['run']} --print-build-identifiers"}
     return job | {"steps": [*preparation, listing]}

@@ -44,7 +44,7 @@ NO_COMPILER = {"CC": "false", "CXX": "false"}
 
 
 def check_identifiers() -> str:
-    """cibuildwheel builds a wheel for each supported Python on each platform, and no other."""
+    """Check that cibuildwheel would build exactly one wheel for each supported Python and platform."""
     count = 0
     for platform, arch, tags in PLATFORMS:
         options = ("--platform", platform, "--archs", arch, "--print-build-identifiers")
@@ -65,7 +65,7 @@ def check_native(python: str, sdist: Path, tests: bool) -> str:
 
 
 def check_pure(python: str, sdist: Path, tests: bool) -> str:
-    """Build and test the pure Python wheel, which all other systems use."""
+    """Build and test the pure Python wheel, which platforms without a native wheel use."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         wheel = build_wheel(python, sdist, folder, REDBOLT_PURE="1")
@@ -79,14 +79,14 @@ def check_installed(python: str, wheel: Path, folder: Path, tests: bool, *engine
     redbolt = f"{wheel}{readme_extras()}"
     interpreter = install(python, folder / "installed", *binary, redbolt, *needed, **NO_COMPILER)
     run_readme(interpreter, folder)
-    # Copies, as in cibuildwheel: through a link, the tests could reach the rest of the repository.
+    # Copy the tests, as cibuildwheel does. A symlink would let them reach the rest of the repository.
     run("cp", "-R", *PYPROJECT["tool"]["cibuildwheel"]["test-sources"], folder)
     options = () if tests else ("--collect-only",)  # collecting imports all test modules
     return run(interpreter, "-m", "tests.installed", *engines, *options, cwd=folder).splitlines()[-1]
 
 
 def check_wheel_selection(python: str) -> str:
-    """Of the wheels in ``dist``, installers take the native one that fits, or else the pure one."""
+    """Check that pip and uv pick the matching native wheel from ``dist``, or else the pure wheel."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         interpreter = install(python, folder / "installed", "pip", *PYPROJECT["project"]["dependencies"])

@@ -24,7 +24,7 @@ EXCLUDED_MODULES = (
     "opentelemetry",
     "setuptools",
     "django",
-)  # these modules slow down the build
+)  # excluded only to speed up the build
 
 
 @pytest.mark.slow

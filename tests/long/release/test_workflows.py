@@ -23,13 +23,13 @@ def test_the_runners_are_pinned(workflow):
     assert "-latest" not in workflow.read_text()
 
 
-@pytest.mark.optional  # git
+@pytest.mark.optional  # needs git
 def test_dry_run_checkout_is_shallow_by_default(dry_run):
     with pytest.raises(ReleaseCheckError, match="git rev-parse"):
         dry_run.run_job("job", {"steps": [{"uses": "actions/checkout@v6"}, NEEDS_HISTORY]})
 
 
-@pytest.mark.optional  # git
+@pytest.mark.optional  # needs git
 def test_the_sdist_is_built_from_a_full_clone(dry_run):
     checkout = jobs_of("wheels")["sdist"]["steps"][0]
     workspace = dry_run.run_job("job", {"steps": [checkout, NEEDS_HISTORY]})

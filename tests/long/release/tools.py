@@ -61,11 +61,13 @@ def uv(*arguments: str | Path, **environment: str) -> str:
 
 
 def find_pythons(wanted: list[str]) -> dict[str, str]:
-    """The interpreters of this machine, by version: those of the classifiers that are installed."""
+    """Map each wanted Python version to its interpreter. Default: all supported versions that are
+    installed.
+    """
     shims = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")) / "versions"
     all_versions = ":".join(
         path.name for path in shims.glob("3.*")
-    )  # pyenv's commands only work for chosen versions
+    )  # pyenv's shims work only for the versions listed in PYENV_VERSION
     interpreters = {}
     for version in wanted or supported_versions():
         try:

@@ -20,7 +20,7 @@ GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/")
 
 
 def build_sdist() -> Path:
-    """An sdist of what is committed. It contains all that is committed, and nothing else."""
+    """Build the sdist from a clean clone, and check that its files match the committed files."""
     shutil.rmtree(DIST, ignore_errors=True)
     with tempfile.TemporaryDirectory() as folder:
         run("git", "clone", "--quiet", ROOT, folder)
@@ -38,7 +38,7 @@ def build_sdist() -> Path:
 
 
 def build_wheel(python: str, sdist: Path, folder: Path, **environment: str) -> Path:
-    """Build a wheel from the sdist without network, into ``dist``. A native one is repaired."""
+    """Build a wheel from the sdist into ``dist``, offline. Native wheels go through `_repair_wheel`."""
     tools = folder / "tools"
     uv("venv", "--quiet", "--python", python, tools)
     uv("pip", "install", "--quiet", "--python", tools, *PYPROJECT["build-system"]["requires"])
@@ -56,7 +56,7 @@ def build_wheel(python: str, sdist: Path, folder: Path, **environment: str) -> P
 
 
 def _repair_wheel(wheel: Path, folder: Path) -> Path:
-    """The wheel with the tag of the oldest systems that it fits."""
+    """On Linux, run auditwheel to give the wheel the oldest compatible platform tag."""
     if sys.platform != "linux":
         return wheel
     command = PYPROJECT["tool"]["cibuildwheel"]["linux"]["repair-wheel-command"]
@@ -104,7 +104,7 @@ def readme_extras() -> str:
 
 
 def run_readme(python: Path, folder: Path) -> None:
-    """Run the README's demo and programs in an environment. A comment behind a ``print`` is its output."""
+    """Run the README's demo and programs, and check each ``print``'s output against its trailing comment."""
     run(python.with_name("redbolt"), "demo", cwd=folder)
 
     programs = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)

@@ -9,7 +9,8 @@ from contextvars import ContextVar
 
 import redis
 
-client = redis.Redis.from_url(os.environ["SHOP_RECORDS"])  # stands in for a database, so it has no faults
+# This server stands in for the shop's database. The tests inject no faults into it.
+client = redis.Redis.from_url(os.environ["SHOP_RECORDS"])
 SALE_SECONDS = 0.005  # seconds between reading the count and writing it
 SOLD_OUT = 410  # replaces the status 200 of a recipe that has no sold-out response
 _request = ContextVar("request")
@@ -21,7 +22,7 @@ def buyer():
 
 
 def record(pipeline=client):
-    """Record a sale to this buyer. If the test has planned a fault for this sale, let it begin."""
+    """Record a sale to the current buyer. If a fault is planned for this sale, first wait until it begins."""
     await_fault()
     pipeline.rpush("sales", buyer())
 
@@ -87,7 +88,7 @@ def record_in_django():
 
 
 def order():
-    """Like `record`, but return a statement for the sale's own transaction."""
+    """Like `record`, but return an INSERT statement for the caller to run in the sale's transaction."""
     await_fault()
     return f"INSERT INTO orders VALUES ({buyer()})"
 

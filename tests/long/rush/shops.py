@@ -1,4 +1,4 @@
-"""The web recipes and examples as shops. Each is the manual's own code, with a sale put into it."""
+"""Builds a runnable shop from each web recipe and example, by inserting a sale into its documented code."""
 
 import re
 from typing import NamedTuple
@@ -17,7 +17,7 @@ def report(session: Annotated[Session, Depends(get_session)]):
 
 
 class Shop(NamedTuple):
-    """A module that defines ``app``, and a buyer's request, in which ``{n}`` is the buyer's number."""
+    """A shop's source code, which defines ``app``, and its buy request. ``{n}`` is the buyer's number."""
 
     interface: str
     code: str
@@ -165,7 +165,7 @@ def ticket_shop_example():
 
 
 def idempotency_key_example():
-    """Four buyers share each of 50 keys."""
+    """A payment shop in which four buyers share each of 50 idempotency keys."""
     code = insert_before(read_example("idempotency_key.py"), "charges.append(", RECORD_SALE)
     code += 'app.state.redis = os.environ["SHOP_REDIS"]'
     return Shop("asgi", code, "POST /accounts/7/payments", '{"cents": 1}', buyers_per_sale=4)
@@ -182,7 +182,10 @@ def locked_stream_example():
 
 
 def with_carts(shop, book):
-    """Each buyer locks a book of its own and the chair, in sorted order, and nobody queries before that."""
+    """Change a shop so that each buyer locks a unique book and the shared chair, before any query.
+
+    The two locks are acquired in sorted order.
+    """
     name = f'f"lock:item:{book}-{{parts.buyer()}}"'
     code = shop.code.replace("parts.is_member()", "False").replace("parts.look_up_member()", "pass")
     module = "redbolt.asyncio" if "redbolt.asyncio.Lock(" in code else "redbolt"

@@ -89,7 +89,7 @@ async def get_other_page(port, path="/other"):
 
 
 async def impatient_buyers(port, shop, has_deadlines=True):
-    """Each buyer clicks once. A tenth of them disconnect, and another tenth have a deadline."""
+    """Send one request per buyer. A tenth disconnect early, and another tenth have a server-side deadline."""
 
     async def click(number):
         deadline = 0.02 + number / 200
@@ -102,7 +102,7 @@ async def impatient_buyers(port, shop, has_deadlines=True):
 
 
 async def buyers_among_readers(port, shop):
-    """A hundred buyers arrive each second, and click once. Meanwhile, other pages query the database."""
+    """Send 100 buy requests per second, without retries, while other pages query the database."""
 
     async def read(delay):
         await asyncio.sleep(delay)
@@ -121,7 +121,7 @@ async def buyers_among_readers(port, shop):
 @contextmanager
 def restart(node):
     node.kill()
-    yield 3  # seconds; longer than the recipes' blocking timeout
+    yield 3  # the fault's duration in seconds, which exceeds the recipes' blocking timeout
     node.start(empty=False)
 
 
@@ -133,7 +133,10 @@ def stall(node):
 
 
 async def buyers_during_fault(port, shop, fault, records):
-    """The fault begins within a sale. If the sale is one Redis command, it begins between two requests."""
+    """Send buyers before and during a fault, and return their final statuses.
+
+    The fault begins in the middle of a sale, or between two requests if a sale is a single Redis command.
+    """
 
     def arrive(numbers):
         return asyncio.gather(*(buy_with_retries(port, shop, number) for number in numbers))
@@ -181,7 +184,7 @@ def run_flash_sale(node, valkey, postgresql, tmp_path):  # noqa: F811
 
     async def send_buyers(port, shop, buyers):
         async with asyncio.timeout(120):
-            await get_other_page(port)  # the server has started, but has no connections yet
+            await get_other_page(port)  # wait until the web server is up; this opens no lock connection
             return await buyers(port, shop)
 
     def reservations(shop):
@@ -227,7 +230,8 @@ def check_responses(shop, statuses, sales):
 
 @pytest.mark.parametrize("make_shop", shops.ALL_SHOPS)
 def test_exactly_the_stock_is_sold_and_nobody_gets_a_500(run_flash_sale, forced_engine, make_shop):
-    # A limiter counts a request that is cancelled while its reply is on the way, but the shop cannot.
+    # No deadlines for the rate limit example: a cancelled request can use up a permit without recording a
+    # sale.
     buyers = partial(impatient_buyers, has_deadlines=make_shop is not shops.rate_limit_example)
     shop = make_shop()
 
@@ -259,7 +263,8 @@ def test_rate_limit_holds_and_no_request_gets_a_500_during_a_fault(
 
     statuses, sales = run_flash_sale(shop, partial(buyers_during_fault, fault=fault(node), records=valkey))
 
-    # A request whose reply is lost counts too. The example lets requests through unrecorded in an outage.
+    # Fewer than STOCK sales may be recorded: a lost reply still uses up a permit, and in an outage the
+    # example lets requests through without recording them.
     assert set(statuses) <= {200, 429}, Counter(statuses)
     assert SALES_BEFORE_FAULT <= len(sales) <= STOCK
 

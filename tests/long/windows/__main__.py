@@ -43,7 +43,8 @@ def main() -> None:
         shutil.copy(ROOT / "tests/long/windows/checks.py", ".")
         conda = "--quiet", "--yes", "--platform=win-64", "--channel=conda-forge"
         run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.11")
-        shutil.rmtree("python/lib", ignore_errors=True)  # packages in Linux's layout; they would hide `Lib`
+        # Remove the Linux-style `lib` folder, which would hide `Lib` under Wine.
+        shutil.rmtree("python/lib", ignore_errors=True)
         run(*PIP, "install", *FOR_WINDOWS, "--no-compile", "--target=python/Lib/site-packages", *PACKAGES)
         run(*PIP, "download", *FOR_WINDOWS, "--dest=wheels", "setuptools", "Cython", "pip")
         for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON", "REDBOLT_"))]:
@@ -56,7 +57,7 @@ def main() -> None:
             run(*python, "pip", "install", "--no-index", "--find-links=wheels", "./source[cli,cron,embedded]")
             run(*python, "pytest", "-q", "-Werror", "--timeout=120", "checks.py", *sys.argv[1:])
         finally:
-            subprocess.run(["wineserver", "--kill"])  # the server of this WINEPREFIX, with its programs
+            subprocess.run(["wineserver", "--kill"])  # stops only the processes of this WINEPREFIX
 
 
 if __name__ == "__main__":

@@ -132,7 +132,9 @@ def test_locked_once_and_idempotent_decorators_work():
 
 
 def test_each_module_imports_or_names_its_missing_extra():
-    frameworks = "PyInstaller", "django", "sqlalchemy"  # these have no extras; only their users import them
+    # These frameworks have no extras, so their integration modules may fail to import without an install
+    # hint.
+    frameworks = "PyInstaller", "django", "sqlalchemy"
     for module in pkgutil.walk_packages(redbolt.__path__, "redbolt."):
         try:
             importlib.import_module(module.name)

@@ -81,7 +81,7 @@ def test_hand_off_is_a_single_write_per_server(
         lease = section.inside()
         assert lease.token != holder.token
         expect_token_on_all(deployment, lease.token)
-        # The first waiter may check whether the lock is free by an attempt to acquire it, which is refused.
+        # Ignore acquire attempts, which the first waiter may send to check whether the lock is free.
         seen = [[argv for argv in server_log if "NX" not in argv] for server_log in monitors.seen()]
         write_kinds = [[kind for kind in write_names(server_log) if kind != "acquire"] for server_log in seen]
         assert write_kinds == [["hand off"]] * len(deployment.servers)
@@ -205,7 +205,7 @@ def test_shared_lock_object_cannot_be_released_again_after_a_hand_off(
 
 @pytest.mark.every_case
 def test_handed_off_lease_starts_before_the_write_is_sent(engine_kind: str, valkey: LocalNode, clock) -> None:
-    """The reply takes three seconds by the library's clock."""
+    """The reply is delayed by three simulated seconds, which must be deducted from the new lease."""
     with FaultProxy(valkey) as proxy:
 
         def make_lock() -> AnyLock:
@@ -256,7 +256,8 @@ def test_hand_off_reply_after_lease_expiry_grants_nothing(engine_kind: str, valk
 
 def test_expired_lease_is_not_handed_off(deployment: Deployment, waiters: Waiters, clock) -> None:
     holder, section = Holder(deployment.lock(timeout=10)), HeldSection()
-    # A tracking waiter gets no reservation to exchange.
+    # Use a tracking waiter: a queued waiter would claim its reservation with a write that looks like a
+    # hand-off.
     waiters.join(0, deployment.lock(waiting="tracking"), inside=section)
     with Monitors(deployment) as monitors:
         clock(11)
@@ -309,8 +310,8 @@ def test_max_handoffs_defaults_to_sixteen(deployment: Deployment) -> None:
         waiters.end()
         write_kinds = [kind for kind in write_names(monitor.seen()) if kind in ("hand off", "release")]
     assert in_a_row[:17] == [*range(1, 17), 0]
-    if len(deployment.servers) == 1:  # with several servers, a slow one may get a delete instead
-        # Before that, a refused attempt may have been undone.
+    if len(deployment.servers) == 1:  # with several servers, a slow server may get a delete, not a hand-off
+        # Skip the writes before the first hand-off, which may include the undo of a refused attempt.
         write_kinds = write_kinds[write_kinds.index("hand off") :]
         assert write_kinds[:17] == ["hand off"] * 16 + ["release"]
     assert_no_keys_left(deployment.servers)
@@ -340,7 +341,8 @@ def test_hand_off_works_on_every_kind_of_server(engine_kind: str, nodes: LocalNo
     """A server without a compare-and-set command runs a script, which is sent in full if it is not
     cached there.
 
-    The test waits for all nodes: on a node that got the holder's token late, a delete would follow.
+    The quorum includes all nodes, because a node that got the holder's token late would receive an extra
+    delete.
     """
     with Deployment(lock_type, engine_kind, list(nodes)) as deployment:
         options: dict[str, Any] = {
@@ -361,8 +363,8 @@ def test_hand_off_works_on_every_kind_of_server(engine_kind: str, nodes: LocalNo
         assert len(tokens) == 7
         shown = str(seen)
         assert all(token in shown for token in tokens)
-        seen = [argv for argv in seen if tokens & set(argv)]  # without pending undos of earlier tests
-        # A server that lacks the compare-and-set command receives it once.
+        seen = [argv for argv in seen if tokens & set(argv)]  # ignore pending undos from earlier tests
+        # A server without the native compare-and-set may see one extra hand-off, which it rejects.
         written = write_names(seen)
         assert 6 <= written.count("hand off") <= 7, shown
         assert "release" not in written[written.index("hand off") : -1], shown
@@ -380,14 +382,14 @@ def test_a_renewed_lease_past_half_its_ttl_is_replaced_at_hand_off(deployment: D
     renewal = holder.lease.renewal
     assert renewal is not None
     renewal.pause()  # otherwise the clock jump would trigger a renewal
-    clock(6)  # before anybody waits: a waiter would wake up, and its attempt would race with the hand-off
+    clock(6)  # jump before the waiter joins, or it would wake up and race with the hand-off
     waiters.join(0, inside=section)
     waiters.wait_until_listening()
     with Monitors(deployment) as monitors:
         holder.start_release().result()
         lease = section.inside()
         expect_token_on_all(deployment, lease.token)
-        for seen in monitors.seen():  # after the clock change, the first waiter may have tried, too
+        for seen in monitors.seen():  # ignore any acquire attempt that the waiter made after the clock jump
             assert [kind for kind in write_names(seen) if kind != "acquire"] == ["hand off"]
     assert lease.token != holder.token
     assert lease.left() < 10

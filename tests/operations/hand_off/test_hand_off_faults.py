@@ -98,7 +98,7 @@ def test_hand_off_without_a_quorum_is_undone(
             except ReleaseUnconfirmed:
                 assert holder.lease is old
         assert not holder.held
-        if fault not in ("cut", "lost"):  # these faults happen only once
+        if fault not in ("cut", "lost"):  # "cut" and "lost" affect only one reply, so recovery may be instant
             assert not confirmed
             assert waiters.served == []
         faulty_nodes.clear_faults()
@@ -110,7 +110,7 @@ def test_hand_off_without_a_quorum_is_undone(
                 except ReleaseUnconfirmed:
                     return False
                 except LockLost:
-                    assert fault == "killed"  # its servers have lost all keys
+                    assert fault == "killed"  # killed servers restart without their keys
                 return True
 
             eventually(retry_release, 5, "the release is confirmed")
@@ -152,8 +152,8 @@ def test_lost_lock_is_not_handed_off(engine_kind: str, valkeys: LocalNodes, node
 def test_a_hand_off_restores_the_key_on_a_node_that_lost_it(
     engine_kind: str, valkeys: LocalNodes, reply_order: str, lost: int
 ) -> None:
-    """Otherwise the quorum has no margin. A node that replies after the others gets the key a
-    little later.
+    """Without the restore, the lock would tolerate fewer node failures. A node that replies after the quorum
+    is restored slightly later.
     """
     with ExitStack() as stack:
         proxies = [stack.enter_context(FaultProxy(server)) for server in valkeys]

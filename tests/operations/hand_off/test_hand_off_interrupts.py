@@ -127,7 +127,7 @@ def test_an_interrupted_hand_off_frees_a_node_that_it_has_not_reached(engine_kin
 def test_waiter_that_times_out_during_a_hand_off_still_gets_the_lock(
     engine_kind: str, valkey: LocalNode
 ) -> None:
-    """The waiter waits for the outcome of the hand-off, which is known soon. The next one is served, too."""
+    """The waiter awaits the hand-off's result despite its timeout. The waiter behind it is also served."""
     with FaultProxy(valkey) as proxy:
 
         def make_lock(**options: Any) -> AnyLock:

@@ -6,7 +6,7 @@ import redbolt.asyncio
 
 
 class Caller:
-    """Runs a function inside a block, as a thread or as a task."""
+    """Runs a function inside a lock's ``with`` block, in a thread or in an asyncio task."""
 
     def __init__(self, runner):
         self.runner = runner

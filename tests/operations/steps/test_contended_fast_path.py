@@ -118,7 +118,7 @@ def test_contended_fast_path_uses_one_ticket_and_skips_the_general_path(hot_lock
 
 def test_asyncio_contended_fast_path_uses_one_ticket_and_skips_the_general_path(hot_lock):
     async def acquire_twice():
-        for _ in range(2):  # the first iteration subscribes
+        for _ in range(2):  # the first iteration only sets up the notification subscription
             hot_lock.reset_contender().release_when_waited_for()
             async with redbolt.asyncio.Lock(hot_lock.server.url, hot_lock.name) as lock:
                 assert lock.held
@@ -305,7 +305,9 @@ def test_a_forked_child_leaves_the_reservation_to_its_parent(hot_lock):
 
 
 class PromptContender:
-    """Releases as soon as a ticket receives the status "behind", so that each acquire runs the same code."""
+    """A contender that releases as soon as a ticket gets the status "behind", so that every acquire takes the
+    same code path.
+    """
 
     def __init__(self, hot_lock):
         self.hot_lock = hot_lock

@@ -1,4 +1,6 @@
-"""The native steps have the methods of the Python ones, and leave a lease in the same state."""
+"""The Cython and Python implementations of `LockSteps` have the same methods, and leave a lease in the same
+state.
+"""
 
 import copy
 import inspect
@@ -35,7 +37,7 @@ VARYING_FIELDS = {
     "value", "fence", "receipt_key", "acquired_ns", "renewal", "_started_ns", "_valid_until_ns", "_votes",
     "_label", "_guards",
 }  # fmt: skip
-"""Fields that differ from lease to lease. Only their types and truth are compared."""
+"""Fields that differ from lease to lease. Only their types and truthiness are compared."""
 
 
 def defaults(function):
@@ -76,7 +78,8 @@ def test_cython_and_python_declare_the_same_fields(name, pure, engine_kind):
 
 
 def typed_values(instance, names):
-    return {name: (type(value := getattr(instance, name)), value) for name in names}  # since 0 == False
+    # Include the type, because 0 == False.
+    return {name: (type(value := getattr(instance, name)), value) for name in names}
 
 
 def test_cython_and_python_give_a_lease_the_same_defaults(engine_kind):
@@ -148,7 +151,7 @@ def states(steps, lock, belongs_to_block):
 @pytest.mark.parametrize("belongs_to_block", [False, True])
 @pytest.mark.parametrize("kind", LOCKS)
 def test_cython_and_python_steps_leave_a_lease_in_the_same_state(valkey, kind, belongs_to_block):
-    lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # a name that earlier tests have used might yield
+    lock = LOCKS[kind](valkey.url, uuid.uuid4().hex)  # a reused name might trigger a fairness delay
 
     native = list(states(lock._lock_steps, lock, belongs_to_block))
 

@@ -16,7 +16,7 @@ from tests.support.clients import eventually, raw
 
 
 def in_a_thread(call, *arguments):
-    """The result of a call in a thread that has ended since."""
+    """Run the call in a new thread, and return its result after that thread has exited."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(call, *arguments).result()
 

@@ -58,7 +58,7 @@ def test_contended_acquire_and_release_stay_within_the_python_call_budget(
     valkey, contender, engine_kind, monkeypatch
 ):
     """A worker wakes with cold CPU caches, so each call costs several times more than usual."""
-    # Forget the clusters of earlier tests.
+    # Clear the cluster aliases that earlier tests have registered.
     monkeypatch.setattr("redbolt._operations.contended_fast_path.aliases", {})
     counts = []
     url = valkey.url
@@ -68,7 +68,7 @@ def test_contended_acquire_and_release_stay_within_the_python_call_budget(
             raw(url, "ZADD", contender.keys[0], 2**60, "next")
         raw(valkey, "DEL", *contender.keys)
         assert "Ticket.leave" in names
-        counts.append(len(names) - names.count("_BoundExit.__self__"))  # only Python 3.14 needs that
+        counts.append(len(names) - names.count("_BoundExit.__self__"))  # only Python 3.14 makes these calls
     assert min(counts) <= 49, " ".join(names)
 
 

@@ -20,7 +20,7 @@ def test_with_block_calls_mocked_acquire_and_release(caller, valkey):
         acquire.return_value = False
         with pytest.raises(
             redbolt.LockTimeout, match=r"waiting for lock '[^']*'$"
-        ):  # no server was asked for the holder
+        ):  # the message names no holder, because no server was queried
             caller.run_in_block(lock_class(valkey.url, "name"), pytest.fail)
     assert (acquire.call_count, release.call_count) == (2, 1)
 

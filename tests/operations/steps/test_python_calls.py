@@ -92,12 +92,12 @@ USAGES = {
 
 @pytest.mark.parametrize("usage_name", USAGES)
 def test_sync_usage_stays_within_its_python_call_budget(valkeys, usage_name, monkeypatch):
-    # An earlier test may have set it.
+    # Reset this global flag, which an unconfirmed release in an earlier test may have set.
     monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)
     max_calls, make = USAGES[usage_name]
     with redis.Redis.from_url(valkeys[0].url) as client:
         usage, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []
-        for number in range(5):  # the first runs connect, and a finalizer may run in any of them
+        for number in range(5):  # take the best of five runs, because connecting and finalizers add calls
             with python_calls() as names:
                 usage(f"{usage_name}:{number}")
             counted.append(names)

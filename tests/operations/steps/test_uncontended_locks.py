@@ -26,7 +26,7 @@ from tests.support.requests import InBackground
 
 @pytest.fixture
 def name(request):
-    """A name for which no earlier test has left a queue."""
+    """Return a lock name unique to this test, so that no queue state remains from earlier tests."""
     return request.node.name
 
 
@@ -207,7 +207,7 @@ def test_task_cancelled_in_a_with_block_leaves_no_key(lock_type, valkey, name, s
         await work("first", None)
         with pytest.raises(asyncio.CancelledError):
             await asyncio.create_task(work(name, step))
-        await work("last", None)  # its replies follow those of the cancelled request
+        await work("last", None)  # this round trip also reads the cancelled request's replies
         await asyncio.to_thread(expect_no_keys, valkey, name)
 
     asyncio.run(main())

@@ -41,10 +41,10 @@ class CancelStats:
 
     cancels: int = 0
     before_send: int = 0
-    """Cancelled before anything was sent."""
+    """The number of calls that were cancelled before they sent anything."""
     in_flight: int = 0
     finished: int = 0
-    """The call ended before it was cancelled."""
+    """The number of calls that ended before their cancellation."""
     leaked_tokens: int = 0
     """Tokens that were not deleted."""
     max_cleanup_time: float = 0.0

@@ -50,7 +50,7 @@ async def acquire_taken(run: CancelRun) -> None:
 
 
 async def acquire_ahead_of_others(run: CancelRun) -> None:
-    """Another client holds the lock, and more tasks wait behind the cancelled one. They must still get it."""
+    """Another client holds the lock. The tasks queued behind the cancelled task must still acquire it."""
     case, lock = run.case, run.lock()
     assert not case.take(run.name)
 
@@ -302,7 +302,7 @@ async def reenter(run: CancelRun) -> None:
 
 
 async def release_once(run: CancelRun) -> None:
-    """Release a lock once that was acquired twice."""
+    """Cancel the first release of a lock that was acquired twice."""
     lock = run.lock()
     assert isinstance(lock, ReentrantLock)
     assert await lock.acquire()
@@ -410,7 +410,7 @@ OPERATIONS: dict[str, dict[str, Operation]] = {
     "RedLock": _COMMON,
     "ReentrantLock": {**_REENTRANT, **_TRANSACTIONS},
 }
-SAME_TASK_OPERATIONS: Final = ("async with", "guard")  # these execute in the run's own task
+SAME_TASK_OPERATIONS: Final = ("async with", "guard")  # not cancelled by the modes that may start a new task
 
 BLOCKING_OPERATIONS: Final = (
     "acquire, taken", "acquire, before others", "acquire, behind others", "lost.wait",

@@ -137,7 +137,7 @@ class CancelRun:
         case.foreign_locks.append(self.name)
 
     async def assert_lock_is_free(self) -> None:
-        """Check that the lock is free: sometimes for a lock object, then always for another client."""
+        """Check that another client can acquire the lock. Some runs first acquire it through redbolt too."""
         if self.random.random() < 0.3:
             lock = self.lock()
             assert await asyncio.wait_for(lock.acquire(blocking_timeout=STEP_TIMEOUT), 2 * STEP_TIMEOUT), (

@@ -35,7 +35,7 @@ def end(urls: list[str], engine_kind: str, how: str) -> None:
 
 
 def finish(lock: Callable[..., Any], how: str) -> None:
-    """Do the last thing that the program does. ``lock`` makes a lock of a given name."""
+    """Perform the program's last action, as ``how`` selects. ``lock`` creates a lock from a name."""
     import redbolt
 
     if how == "by an atexit handler":

@@ -24,7 +24,7 @@ CONTEXT = "During handling of the above exception, another exception occurred:"
 
 
 class ChildFailed(AssertionError):
-    """A forked child has exited with an error. Its own traceback says which."""
+    """A forked child has exited with an error. The child's own traceback has the details."""
 
 
 def _error_of(traceback: str) -> str:

@@ -1,4 +1,4 @@
-"""A program whose threads queue for a fair lock, each when it is told to."""
+"""A program that starts one waiter for a fair lock per input line."""
 
 from __future__ import annotations
 

@@ -27,15 +27,15 @@ from tests.support.timing_checks import TimingFailure, timing_check
 def fork(
     body: Callable[[], object], end: Callable[[int], NoReturn] = sys.exit, limit: float = 8
 ) -> tuple[int, int]:
-    """Fork. The child runs ``body``, sends its result, and ends as a program does, or by ``end``. It is
-    killed after ``limit`` seconds (x SLACK).
+    """Fork. The child runs ``body``, writes the result to a pipe, and exits by calling ``end``. It is killed
+    after ``limit`` seconds (x SLACK).
 
     Returns:
         The child's pid, and the pipe.
     """
     read, write = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about forks of a process with threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns if a threaded process forks
         pid = os.fork()
     if pid:
         os.close(write)
@@ -120,7 +120,7 @@ def renewed_in_a_child(urls: list[str], engine_kind: str, timeout: float) -> Non
     """Parent and child each hold a renewed lock for several leases."""
     parent_lock = lock_on(urls, engine_kind, "parent", timeout, renew=True)
     parent_lock.acquire()
-    time.sleep(timeout)  # the lease was renewed, so the watchdog runs
+    time.sleep(timeout)  # wait for a renewal, so that the watchdog is running at the fork
 
     def child() -> bool:
         lock = lock_on(urls, engine_kind, "child", timeout, renew=True)
@@ -248,8 +248,8 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     own = lock.lease.started_ns > max(forked_at_ns, default=0)
     lock.release()
     if os.getpid() != parent:
-        # Unlike os._exit, this lets the watchdog remove the child's entry from the server-side queue.
-        sys.exit(0 if own else 1)  # the child may have acquired it later, with its own request
+        # Unlike os._exit, sys.exit lets the watchdog remove the child's entry from the server-side queue.
+        sys.exit(0 if own else 1)  # the child may only hold a lease that it requested after the fork
     (pid,) = children
     check_exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 

@@ -74,7 +74,7 @@ def assert_renewed_for(lock: Any, leases: int) -> None:
 
 
 def assert_refused(lock: Any, parent_holds_until_ns: int) -> None:
-    """Check that a child cannot acquire its parent's lock, which was valid until that time at the fork."""
+    """Check that a child cannot acquire the lock while its parent's lease is valid."""
     got = lock.acquire(blocking=False)
     assert not (got and _clock.now_ns() < parent_holds_until_ns), "parent and child both hold the lock"
     with timing_check():
@@ -91,13 +91,13 @@ def by_multiprocessing(body: Callable[[], Any]) -> Callable[[], Any]:
         writer.send(body())
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about forks of a process with threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python warns if a threaded process forks
         child = context.Process(target=run)
         child.start()
     writer.close()
 
     def wait() -> Any:
-        with contextlib.suppress(EOFError):  # the exit code says why
+        with contextlib.suppress(EOFError):  # the child died without a result; `check_exit` reports it
             sent = reader.recv()
         child.join()
         check_exit(child.exitcode)
@@ -107,12 +107,12 @@ def by_multiprocessing(body: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def by_fork(body: Callable[[], Any]) -> Callable[[], Any]:
-    """Like `by_multiprocessing`, but with os.fork; the child ends as a program does."""
+    """Like `by_multiprocessing`, but with os.fork; the child exits normally, through `sys.exit`."""
     return functools.partial(child_result, fork(body))
 
 
 FORK_METHODS = {"os.fork": by_fork, "multiprocessing": by_multiprocessing}
-HELD_AT_EXIT: list[Any] = []  # a lock in a local variable would be dropped, with a warning, before the exit
+HELD_AT_EXIT: list[Any] = []  # keeps locks alive until the exit; dropping a held lock would warn
 
 
 def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, holder: str) -> None:
@@ -141,7 +141,7 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
         check_and_release()
 
     if holder == "another thread":
-        thread = threading.Thread(target=hold, daemon=True)  # so that a failed check ends the program
+        thread = threading.Thread(target=hold, daemon=True)  # a daemon cannot block the exit after a failure
         thread.start()
         assert taken.wait(10 * SLACK)
     else:
@@ -369,7 +369,7 @@ def forked_in_c(lock_type: str, urls: list[str], engine_kind: str, times: int) -
 
 
 def without_a_lease(urls: list[str], engine_kind: str) -> None:
-    """Calls that need no acquired lock object do not use the parent's connections either."""
+    """A child forked in C opens its own connections even for calls that need no lease, such as `locked`."""
     with redbolt.RedLock(urls, "name", engine=engine_kind, node_timeout=2 * SLACK) as lock:
         before = [client_addresses(url) for url in urls]
 

@@ -19,7 +19,8 @@ from tests.support.programs.greenlets import custom_client
 
 
 class SlowToFinalize:
-    """Stands for the objects of a large application. The test wakes the threads while it is finalized.
+    """Simulates the slow finalization of a large application. Meanwhile the test wakes the
+    library's threads.
 
     The finalizer prints the state of the threads with these CPU clocks, because a thread can be terminated
     without crashing the process.
@@ -37,7 +38,7 @@ class SlowToFinalize:
             read(0, 1)
             usleep(200_000)
             write(1, b"halted" if sum(map(cpu_time, self._clocks)) < before + 0.005 else b"running")
-        except OSError:  # a clock ends with its thread
+        except OSError:  # a thread's CPU clock is invalid once the thread has ended
             write(1, b"ended")
 
 

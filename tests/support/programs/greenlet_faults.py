@@ -1,4 +1,6 @@
-"""Programs under gevent or eventlet whose servers the test disturbs. Threads are patched before they run."""
+"""Programs that run under gevent or eventlet, monkey-patched at startup, while the test injects server
+faults.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +23,8 @@ LEASE = 4 * SLACK
 
 
 def holds(url: str, key: str, is_blocked: bool) -> bool:
-    """Hold a lock until a line comes, and return whether it was kept. Meanwhile either all greenlets are
-    blocked, or twenty of them use other locks.
+    """Hold a lock until an input line arrives, and return whether it is still owned. Meanwhile either all
+    greenlets are blocked, or twenty of them use other locks.
     """
     is_over = False
     tls_classes = ssl.SSLContext, ssl.SSLSocket
@@ -39,7 +41,7 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
         print("holding", flush=True)
         if not is_blocked:
             select.select([sys.stdin], [], [])
-        sys.stdin.readline()  # neither gevent nor eventlet patches this call
+        sys.stdin.readline()  # not monkey-patched, so this call blocks all greenlets
         is_over = True
         for worker in workers:
             worker.result()
@@ -72,7 +74,7 @@ def wakes_without_switching() -> bool:
 
 
 def shares_a_mutex() -> bool:
-    """Whether threads of both kinds exclude one another, though the holder switches greenlets."""
+    """Whether a mutex excludes background and foreground threads even if its holder switches greenlets."""
     mutex, count = shared_rlock(), 0
 
     def add() -> None:

@@ -57,7 +57,7 @@ class Greenlets:
         """Patch threads if ``when`` is this moment."""
         if self.when == moment:
             with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):
-                warnings.simplefilter("ignore")  # about modules that were imported before
+                warnings.simplefilter("ignore")  # patching warns about modules that are already imported
                 exec(PATCHES[self.library])
 
     def spawn(self, function: Callable[..., Any], *args: Any) -> Any:
@@ -231,7 +231,7 @@ def releases(library: str, urls: list[str]) -> dict[str, bool]:
         for client in clients:
             assert client.ask("CLIENT", "PAUSE", "300") == OK
         counter = greenlets.spawn(count)
-        with contextlib.suppress(LockError):  # a RedLock waits for less than the pause
+        with contextlib.suppress(LockError):  # a RedLock times out before CLIENT PAUSE ends
             lock.release()
         results[name] = len(steps) == 10
         greenlets.wait(counter)
@@ -288,7 +288,7 @@ def losses(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
         def hold(lock: Any = lock, contender: Any = contender) -> list[Any]:
             assert lock.acquire()
             renewal = lock.lease.renewal
-            eventually(lambda: renewal.renewed >= 4)  # longer than a lease
+            eventually(lambda: renewal.renewed >= 4)  # four renewals take longer than the TTL
             contender_acquired = greenlets.wait(greenlets.spawn(contender.acquire, None, False))
             assert not (contender_acquired and lock.held)
             with timing_check():
@@ -316,10 +316,9 @@ def custom_client(url: str) -> Any:
 
 
 def blocked_hub(library: str, when: str, url: str, disconnects: bool, custom_connect: bool) -> list[Any]:
-    """Block all greenlets for two leases, in a forked child too. With ``disconnects``, the server closes the
-    renewal
-    connection meanwhile. With ``custom_connect``, only the client's own connection class can connect. Return
-    whether the lock was kept, and the number of new threads.
+    """Block all greenlets for twice the TTL, in a forked child too. With ``disconnects``, there is no child,
+    and the server closes the renewal connection meanwhile. With ``custom_connect``, only the client's own
+    connection class can connect. Return whether the lock was kept, and the number of new threads.
     """
     greenlets = Greenlets(library, when)
     import redbolt
@@ -417,7 +416,7 @@ def aborted_waits(library: str, when: str, urls: list[str]) -> dict[str, list[An
 
 
 def servers(library: str, when: str) -> bool:
-    """Local servers are started from a greenlet; gevent then forks in Python."""
+    """Start local servers from a greenlet, where gevent's `subprocess` forks in Python code."""
     greenlets = Greenlets(library, when)
     greenlets.patch_if_due(PATCH_AFTER_LOCKS)
     from redbolt.local import LocalNodes
@@ -431,13 +430,16 @@ def servers(library: str, when: str) -> bool:
 
 
 def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, str]:
-    """The errors where greenlets and a real thread would have to wait for each other, which is impossible."""
+    """Return the errors that redbolt raises if greenlets and a real thread would have to wait for
+    each other.
+    """
     greenlets = Greenlets(library, when)
     results = {}
     for name, factory in lock_factories(urls, engine=forced).items():
         lock = factory()
         if when == PATCH_AFTER_LOCKS:
-            # Only a running watchdog is a reason to refuse. An idle one may end before the library is loaded.
+            # redbolt refuses only while its watchdog runs. Raise the idle timeout, so that the watchdog does
+            # not end while gevent or eventlet is being imported.
             watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
             watchdog._IDLE_TIMEOUT_NS *= 600
             with lock:

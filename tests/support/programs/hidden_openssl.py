@@ -14,7 +14,7 @@ def lock_once(url: str, libraries: list[str] | None, built_in: bool, loaded: lis
 
     Args:
         url: the server.
-        libraries: replace those of the system.
+        libraries: the OpenSSL libraries to try instead of the system's.
         built_in: whether ``_ssl`` is part of the program, or else a library without OpenSSL.
         loaded: libraries whose functions the whole process sees, as is the default on macOS.
     """

@@ -128,14 +128,14 @@ def signal_senders(scheduler: Scheduler) -> Iterator[Callable[[float], object]]:
             lambda when: signal.setitimer(signal.ITIMER_REAL, max(1e-6, when - time.monotonic())),
             lambda when: scheduler.call_at(
                 when, lambda: os.kill(os.getpid(), signal.SIGINT)
-            ),  # any thread may receive it
+            ),  # any thread may receive this signal
             lambda when: scheduler.call_at(when, lambda: signal.pthread_kill(main_thread, signal.SIGINT)),
         ]
     )
 
 
 def idle_resource_counts() -> tuple[int, int]:
-    """The number of descriptors and threads without connections, once it is stable."""
+    """Close all connections, and return the descriptor and thread counts once they are stable."""
     redbolt.close()
     counts: list[tuple[int, int]] = []
 
@@ -177,7 +177,8 @@ def interrupt_acquires(
     held_locks: list[Lock] = []
     baseline = (0, 0)
     for i in range(-20, 5 * times):
-        # It depends on the machine how many interrupts hit an acquire.
+        # The share of interrupts that hit an acquire depends on the machine, so continue until enough have
+        # hit.
         if i >= times and interrupted_calls > times / 10:
             break
         if i == 0:
@@ -305,7 +306,7 @@ def handlers_that_lock(urls: list[str], engine_kind: str) -> dict[str, Any]:
 
     def handler(number: int, frame: object) -> None:
         nonlocal count, is_in_handler
-        if is_in_handler:  # this handler was itself interrupted, and holds the lock
+        if is_in_handler:  # a nested signal: the outer call of this handler holds the lock
             return
         is_in_handler = True
         try:

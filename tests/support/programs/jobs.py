@@ -68,7 +68,7 @@ def ask_for_query(database: str) -> Any:
 
 
 def __getattr__(name: str) -> Any:
-    if name == "celery":  # only a Celery worker reads it
+    if name == "celery":  # created lazily, since only a Celery worker reads this attribute
         return tasks()
     raise AttributeError(name)
 

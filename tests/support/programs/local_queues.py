@@ -146,7 +146,7 @@ def interrupted(
     Args:
         call: the call to interrupt, "acquire" or "release".
     """
-    faulthandler.dump_traceback_later(50 * SLACK, exit=True)  # would hang a forking scenario's child
+    faulthandler.dump_traceback_later(50 * SLACK, exit=True)  # not global: it would hang a forked child
     servers, scheduler, interrupter = Servers(urls), Scheduler(), Interrupter()
     with lock_on(urls, engine_kind, "warm-up"):
         pass

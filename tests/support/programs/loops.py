@@ -45,7 +45,7 @@ async def _exit(callback: bool = False) -> None:
 
 
 async def _finish(how: str) -> None:
-    """Do the last thing that the main task does."""
+    """Perform the main task's last action, as ``how`` selects."""
     if how.startswith("by SIGINT"):
         await asyncio.sleep(60)
     elif how == "by sys.exit":
@@ -74,7 +74,8 @@ async def _finish(how: str) -> None:
 
 def _run_forever(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) -> None:
     """Run the loop until it is interrupted, then cancel its tasks and close it."""
-    # The interrupt comes between two callbacks. Inside asyncio's own code, it could leave a task unwakeable.
+    # Raise KeyboardInterrupt only between callbacks. Inside asyncio's own code, it could leave a task that
+    # never wakes up.
     loop.add_signal_handler(signal.SIGINT, signal.default_int_handler, signal.SIGINT, None)
     task = loop.create_task(work)
     try:
@@ -100,7 +101,7 @@ def end(urls: list[str], engine_kind: str, loop_kind: str, how: str) -> None:
         await lock(urls, engine_kind).acquire()
 
     async def work() -> None:
-        asyncio.get_running_loop().slow_callback_duration = 3600.0  # the machine may be slow
+        asyncio.get_running_loop().slow_callback_duration = 3600.0  # no slow-callback warnings
         tasks = [asyncio.create_task(hold())]
         waiting = lock(urls, engine_kind)
         while not await waiting.locked():

@@ -19,7 +19,8 @@ from tests.support.programs.lease_checks import check_held
 from tests.support.programs.lock_factories import lock_on
 from tests.support.timing_checks import timing_check
 
-# seconds; a request does not wait for the test's proxy, which must keep up with all processes.
+# Seconds between lock cycles. Requests return without the proxied node's reply, so faster cycles would
+# overload the test's proxy.
 CYCLE_INTERVAL = 0.05
 
 

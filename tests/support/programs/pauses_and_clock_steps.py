@@ -78,7 +78,7 @@ def pause_beyond_lease(urls: list[str], engine_kind: str, lease: float, rounds: 
             json.dumps({"held": held, "lost": is_set, "left": left, "reason": lost.reason, "late": delays}),
             flush=True,
         )
-        input()  # until the other client has checked the lock
+        input()  # wait until the test has checked the lock as another client
         assert not lock.held
         assert renewal.renewed == renewed
         assert renewal.valid_until_ns == 0

@@ -1,4 +1,4 @@
-"""Forked workers or threads on one hot lock. It also runs on earlier releases."""
+"""Forked workers or threads that contend for one lock. This program also runs on earlier releases."""
 
 import gc
 import os
@@ -49,7 +49,7 @@ def _sell(lock_type, urls, client):
 def sell(lock_type, urls, workers, sales=10**9):
     """Each worker makes ``sales`` sales, but stops after a minute or when standard input is closed."""
     os.set_blocking(0, False)
-    gc.freeze()  # the workers then end much sooner
+    gc.freeze()  # speeds up the workers' exit, which runs a garbage collection
     until = time.monotonic() + 60
     for _ in range(workers):
         if os.fork() == 0:
@@ -63,8 +63,8 @@ def sell(lock_type, urls, workers, sales=10**9):
 
 
 def sell_in_threads(url, threads, hold, sales=10**9):
-    """Like `sell`, but in threads whose sales take ``hold`` seconds each. The lock must be taken at first:
-    the program writes "waiting" once all threads wait for it.
+    """Like `sell`, but in threads whose sales take ``hold`` seconds each. The test must hold the lock at the
+    start: the program prints "waiting" once all threads are queued.
     """
     os.set_blocking(0, False)
     until = time.monotonic() + 60

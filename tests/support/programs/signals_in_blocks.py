@@ -1,4 +1,6 @@
-"""Raises the exception of a signal handler at random moments of blocks, as Celery's soft time limit does."""
+"""A signal handler raises an exception at random points in ``with lock:`` blocks, like Celery's soft time
+limit.
+"""
 
 import random
 import signal
@@ -22,7 +24,7 @@ def run(url, engine_kind, times):
 
     def block(lock):
         with lock:
-            3**2000 * 7**1500 if lock else None  # C code, after which no handler runs before `__exit__`
+            3**2000 * 7**1500 if lock else None  # a signal during this C code is handled in `__exit__`
 
     signal.signal(signal.SIGALRM, handler)
     rng, held, span = random.Random(1), [], 0.001

@@ -1,4 +1,4 @@
-"""Locks on a database whose connections the test takes away. Each scenario may run under greenlets."""
+"""Uses SQL locks while the test limits the database connections, optionally under gevent or eventlet."""
 
 import warnings
 

@@ -10,8 +10,8 @@ from tests.support.programs import main
 
 
 def first(engine_kind: str, url: str) -> list[str]:
-    """A second thread acquires a lock while the first one finds out the name of its process. Returns the
-    random parts of their tokens.
+    """A second thread acquires a lock while the first thread looks up the process address for its token.
+    Returns the random parts of both tokens.
     """
     found = []
     address = _tokens.address

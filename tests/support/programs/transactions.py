@@ -1,4 +1,4 @@
-"""Programs with transactions: one that forks inside a block, and one that counts beside another process."""
+"""Programs with transactions: one forks inside a transaction, and one increments a shared counter."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def fork_inside(url: str, engine_kind: str, local_queue: bool) -> list[Any]:
 
 
 def count(url: str, engine_kind: str, times: int) -> None:
-    """Add to a number in two threads, by transactions and by plain blocks."""
+    """Increment a counter in three threads: two use transactions, and one uses plain ``with`` blocks."""
 
     def by_transactions() -> None:
         lock = Lock(url, "lock", 30, engine=engine_kind)

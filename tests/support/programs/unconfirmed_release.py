@@ -1,4 +1,4 @@
-"""Programs that end right after a release for whose reply they do not wait."""
+"""Programs that exit right after a release with ``confirm_release=False``."""
 
 import asyncio
 import multiprocessing
@@ -26,7 +26,7 @@ def children(url, engine):
     """Run children that end by `os._exit`. If one leaves its key behind, the next cannot get the lock."""
 
     def block():
-        for name in "first", "name":  # the first release is always sent, as it waits for a thread to start
+        for name in "first", "name":  # the first release waits for a thread to start, so it is never lost
             with redbolt.Lock(url, name, 600, engine=engine, confirm_release=False, blocking_timeout=10):
                 time.sleep(0.01)
 

@@ -70,10 +70,10 @@ def interrupted(urls: list[str], engine_kind: str, times: int, span: float) -> d
     errors: list[str] = []
     lead = span / 4  # seconds by which the release may precede the interrupt
     for i in range(5 * times):
-        # The numbers depend on the machine.
+        # The outcomes depend on the machine's speed, so continue until both have occurred often enough.
         if i >= times and interrupted_calls > times / 5 and held_count > times / 50:
             break
-        if i % 50 == 49 and held_count < i / 25:  # acquiring a released lock takes longer on this machine
+        if i % 50 == 49 and held_count < i / 25:  # too few acquires succeed on this machine: release earlier
             lead *= 2
         lock = lock_on(urls, engine_kind, sleep=60)
         servers.take("name")
@@ -202,7 +202,8 @@ def many_waiters(
     def report(*facts: object) -> None:
         print(json.dumps([fd_count() - before[0], thread_count() - before[1], *facts]), flush=True)
 
-    # Daemons, so that an error in this thread ends the program, and the test can show it.
+    # The workers are daemon threads, so that an error in the main thread ends the program and reaches the
+    # test.
     workers = [threading.Thread(target=wait, args=(number,), daemon=True) for number in range(threads)]
     for worker in workers:
         worker.start()
@@ -211,7 +212,7 @@ def many_waiters(
     # Connections that were idle for a minute are closed. Some may still be in use at the first jump.
     for seconds in (62, 124):
         _clock.set_offset_ns(seconds * 10**9)
-        with suppress(AssertionError):  # the test reports it
+        with suppress(AssertionError):  # the test checks the reported descriptor count
             eventually(lambda: fd_count() - before[0] <= max_new_fds, 5)
             break
     report(any(outcomes[True]), len(outcomes[False]))

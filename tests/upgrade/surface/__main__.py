@@ -16,15 +16,13 @@ INTERNAL = re.compile(
     r"redbolt\.jobs\.job_lock|redbolt\.Lease\.(acquired_ns|begin_release|end|max_validity_ns|name_entry"
     r"|note_unanswered|receipt_key|renewal_terms|stop_renewal|token_exposed)"
 )
-"""Undocumented names without an underscore. They are stable only as far as an earlier record has them."""
+"""Undocumented names without an underscore. New records omit them, but older records still apply."""
 NOT_CONSTRUCTED = {"redbolt.Lease", "redbolt.Transaction", "redbolt.lease.State"}
 """Classes that only the library instantiates."""
 
 
 def surface(root):
-    """The whole public API of the checkout. An object that has several paths is described under the first
-    one.
-    """
+    """Return the checkout's public API. An object with several paths is listed under its first path."""
     from tests.upgrade.surface import describe, project
 
     assert Path(describe.redbolt.__file__).is_relative_to(root), "another redbolt was imported"
@@ -55,8 +53,9 @@ def surface(root):
 
 
 def describe_object(path, obj):
-    """Describe a class with a sample object, a function, or a value. If the path of a class contains a call,
-    programs get its objects from that call, so its constructor is left out.
+    """Describe a function, a value, or a class together with the attributes of a sample instance.
+
+    If a class's path contains a call, programs get instances from that call, so the constructor is omitted.
     """
     from tests.upgrade.surface import describe
 

@@ -30,9 +30,9 @@ ADDRESS = "{}:{}".format(*_reserved.getsockname())
 ZOOKEEPER_URL = f"zookeeper://{ADDRESS}"
 DATABASE_URL = f"postgresql://{ADDRESS}/shop"
 URL = f"redis://{ADDRESS}"
-"""No server listens there. Creating a lock sends nothing."""
+"""A URL on which no server listens. That is enough, since creating a lock sends nothing."""
 CUSTOM_ATTRIBUTE = "an_attribute_of_ones_own"
-"""No object has this attribute, but a program may add it to one."""
+"""An unused attribute name, for checking whether programs can add their own attributes to an object."""
 
 _SPECIAL_METHODS = {
     f"__{name}__"
@@ -42,7 +42,8 @@ _SPECIAL_METHODS = {
     )
 }  # fmt: skip
 """Special methods that programs call, through Python's syntax or a built-in function."""
-_REDIS_ERROR_ATTRIBUTES = {"args", *vars(redis.RedisError())}  # differ between versions of redis-py
+# Not recorded, since these attributes differ between versions of redis-py.
+_REDIS_ERROR_ATTRIBUTES = {"args", *vars(redis.RedisError())}
 
 
 def is_public(path):
@@ -100,7 +101,7 @@ def imported_with(*modules):
 
 
 def is_function(obj):
-    """Whether it is a function or a method."""
+    """Return whether the object is a function, a cached function or a method."""
     cached = isinstance(obj, functools._lru_cache_wrapper)
     return cached or inspect.isfunction(obj) or inspect.ismethod(obj)
 
@@ -128,7 +129,7 @@ def _recordable(parameter):
 
 
 def format_signatures(signatures):
-    """Signatures as text."""
+    """Format each signature as text, with an "async" prefix if the result must be awaited."""
     return [f"{'async ' if awaited else ''}{found}" for found, awaited in signatures]
 
 
@@ -155,7 +156,7 @@ def constructor_signatures(kind):
 
 
 def members(kind):
-    """The members that a class has from this package, each with its signatures; none for a value."""
+    """Map each public member that redbolt defines on a class to its signatures (empty if not callable)."""
     defined = sorted({name for base in kind.__mro__ if is_ours(base) for name in vars(base)})
     wanted = [
         name for name in defined if (is_public(name) or name in _SPECIAL_METHODS) and hasattr(kind, name)
@@ -164,13 +165,14 @@ def members(kind):
 
 
 def signatures_of(obj):
-    """The signatures of a callable; none for a value."""
+    """Return the signatures of a function, or an empty list for any other object."""
     return overload_signatures(obj) if is_function(obj) else []
 
 
 def attributes(obj):
-    """The attributes of an object that are values. For each name: its text, if it is a number or a word, and
-    whether a program can set it.
+    """Map each public data attribute of an object to its repr and to whether it is writable.
+
+    The repr is left empty unless the value is None, a number, an empty string or an identifier.
     """
     found = {}
     for name in filter(is_public, dir(obj)):
@@ -178,7 +180,7 @@ def attributes(obj):
             continue
         try:
             value = getattr(obj, name)
-        except Exception:  # reading it would send a command to a server
+        except Exception:  # for example, a property that needs a server
             found[name] = "", False
             continue
         plain = value is None or isinstance(value, (bool, int, float)) or value == ""

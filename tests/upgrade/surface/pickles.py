@@ -22,7 +22,10 @@ def in_both_apis(*calls):
 
 
 def locks_for_each_client(call):
-    """A lock on this client, for redis-py and valkey-py, for threads and tasks. ``{}`` is Redis or Valkey."""
+    """Return expressions for sync and async locks on redis-py and valkey-py clients.
+
+    ``call`` creates the client. Any ``{}`` in it stands for "Redis" or "Valkey".
+    """
     return [
         f"redbolt{api}.Lock({library}{api}.{call.format(library.title())}, 'name')"
         for api in ("", ".asyncio")
@@ -110,7 +113,7 @@ UNCONNECTED = [
     "redbolt.Lock(glide.GlideClusterClientConfiguration([address], address_resolver=resolve), 'name')",
     *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
 ]
-"""Locks that need another kind of server. Loading them sends nothing."""
+"""Locks on server types that the test does not start. Unpickling them needs no connection."""
 VALUES = [
     "redbolt.Node.from_url(url)",
     "redbolt.Retry(3, 0.5)",
@@ -186,7 +189,7 @@ CANNOT_PICKLE = {
     "0.4.0": NEW_IN_0_5_0,
     "0.5.0": NEW_IN_0_6_0,
 }  # fmt: skip
-"""Parts of the expressions whose objects a release does not have, or cannot pickle."""
+"""For each release, substrings that identify the expressions which it cannot evaluate or pickle."""
 
 
 def supported_by_release(release, expressions):

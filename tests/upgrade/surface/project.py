@@ -18,7 +18,7 @@ _SWITCH = re.compile(r"""switch\("(\w+)"\)""")
 
 
 class _ParserCaptured(BaseException):
-    """Carries the parser out of the command."""
+    """Raised to stop a benchmark command and hand its argument parser to the caller."""
 
 
 def parser(command):
@@ -61,7 +61,7 @@ def options(parser):
 
 
 def parse_error(parser, spelling):
-    """The error message for an option in one of these spellings; empty if it is accepted."""
+    """Return the parser's error message for this command line, or "" if the parser accepts it."""
     errors = []
     parser.error = errors.append  # error() would end the process
     parser.parse_args(spelling.split())
@@ -72,7 +72,7 @@ def parse_error(parser, spelling):
 
 
 def cli():
-    """The parameters of ``redbolt`` and of each of its commands; empty if the checkout lacks it."""
+    """Return the parameters of each ``redbolt`` command, or {} if the checkout has no CLI."""
     if describe.find("redbolt._cli.main") is None:
         return {}
     group = describe.find("redbolt._cli.commands.cli")
@@ -80,14 +80,14 @@ def cli():
 
 
 def _commands(name, command):
-    """Yield a command, and all commands below it, with the words that call them."""
+    """Yield a command and all its subcommands, each with its full name, such as "redbolt run"."""
     yield name, command
     for word, each in getattr(command, "commands", {}).items():
         yield from _commands(f"{name} {word}", each)
 
 
 def _parameters(command):
-    """Yield each spelling of an option, and each position of an argument, with what a caller relies on."""
+    """Yield each option name and argument position with its properties, such as default and choices."""
     position = 0
     for parameter in command.params:
         info = parameter.to_info_dict()

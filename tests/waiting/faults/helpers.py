@@ -1,4 +1,4 @@
-"""Shared by the tests of waiting under faults."""
+"""Helpers for the tests of waiting under faults."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ from tests.support.proxy_link import Flow, Link, StreamEvent
 
 TOLERANCE = 0.15 * SLACK
 MAX_WAKE_DELAY = 1.0 * SLACK
-"""Seconds: much longer than a notification takes, and much shorter than any lease or backoff here."""
+"""The seconds within which a waiter must wake: ample for a notification, far below any TTL or
+backoff here.
+"""
 
 parametrize = pytest.mark.parametrize
 
@@ -34,7 +36,7 @@ class HoldingProxy(FaultProxy):
     mute = False
 
     def hold_from(self, trigger: bytes) -> None:
-        """Start to hold at the next command that contains ``trigger``; ``clear_faults`` ends it."""
+        """Hold back requests from the next command that contains ``trigger`` until ``clear_faults``."""
         self._call(lambda: setattr(self, "_trigger", trigger))
 
     @property

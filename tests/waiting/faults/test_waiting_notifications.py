@@ -1,6 +1,6 @@
 """Waiting when notifications come too early or not at all, and when keys disappear.
 
-A waiter acquires the lock when it is free, or a moment later, and never only at its deadline.
+A waiter must acquire the lock soon after it becomes free, instead of sleeping until its deadline.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def holding(lock_type: str, engine_kind: str, nodes: LocalNodes) -> Iterator[Hol
 
 
 @parametrize("trigger", [b"HELLO", b"TRACKING", b"PTTL"])
-# ionelmc/python-redis-lock 71.
+# Guards against the bug reported in ionelmc/python-redis-lock 71.
 def test_release_before_tracking_starts_is_noticed(holding: HoldingProxies, trigger: bytes) -> None:
     any_deployment = holding.deployment
     holding.warm_up()
@@ -70,11 +70,11 @@ def test_release_before_the_waiter_subscribes_is_noticed(holding: HoldingProxies
 
 
 def test_a_release_between_an_attempt_and_its_ttl_query_is_noticed(holding: HoldingProxies) -> None:
-    """Both commands are sent together, but a server may run others in between."""
+    """The attempt and PTTL are pipelined, but the server may run another client's release between them."""
     any_deployment = holding.deployment
     any_deployment.take()
     waiting = any_deployment.waiter()
-    time.sleep(0.1)  # until the waiter has checked all nodes
+    time.sleep(0.1)  # lets the waiter finish querying all nodes
     for proxy in holding.proxies:
         proxy.hold_from(b"PTTL")
     any_deployment.take(token="somebody faster")
@@ -106,7 +106,7 @@ def test_release_while_the_ttl_reply_is_in_flight_is_noticed(holding: HoldingPro
 @pytest.mark.timing
 @parametrize("ttl_ms", [20_000, None])
 def test_waiter_notices_a_release_if_the_notification_is_lost(holding: HoldingProxies, ttl_ms) -> None:
-    """The waiter polls the nodes every second."""
+    """As a safety net, the waiter also polls the nodes once a second."""
     any_deployment = holding.deployment
     any_deployment.take(ttl_ms=ttl_ms)
     waiting = any_deployment.waiter()
@@ -122,7 +122,7 @@ def test_waiter_notices_a_release_if_the_notification_is_lost(holding: HoldingPr
 
 @pytest.fixture(scope="module")
 def lazy_expiry_nodes(server: str | None) -> Iterator[LocalNodes]:
-    """Servers that delete an expired key only when it is accessed, and so do not report its end."""
+    """Servers with active expiry disabled, which send no notification when a key's TTL runs out."""
     with LocalNodes(5, server=server, config=["--enable-debug-command", "yes"]) as created:
         for node in created:
             raw(node, "DEBUG", "SET-ACTIVE-EXPIRE", "0")

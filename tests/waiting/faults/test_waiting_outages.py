@@ -83,11 +83,11 @@ def test_repeatedly_killed_connections_cause_no_connect_storm_or_missed_deadline
     while waiting.is_alive():
         for server in any_deployment.servers:
             kill_tracking_connections(server)
-            count += 2  # the connections of this loop
+            count += 2  # allows for the test's own two connections
     try:
         outcome = waiting.result()
         assert not outcome.granted
-    except redbolt.NodesUnavailable:  # the last attempt failed
+    except redbolt.NodesUnavailable:  # the waiter's last attempt may fail, which is acceptable
         pass
     with timing_check():
         assert time.monotonic() - started < 0.7 + FAULT_TIMEOUT + 2 * TOLERANCE
@@ -107,7 +107,7 @@ def test_waiter_acquires_after_the_servers_restart_empty(
     any_deployment.take()
     waiting = any_deployment.waiter(
         any_deployment.lock(sleep=0.1)
-    )  # the maximum backoff while the waiter cannot listen
+    )  # ``sleep`` caps the backoff while notifications are unavailable
     for node in list(nodes)[: len(any_deployment.servers)]:
         node.kill()
         node.start(empty=True)
@@ -228,12 +228,12 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
     with PartialTracking(engine_kind, valkeys) as setup:
         any_deployment = setup.deployment
         any_deployment.take()
-        # Opens the connections.
+        # A refused attempt opens the command connections before the proxies start holding.
         assert not any_deployment.lock(node_timeout=2 * SLACK).acquire(blocking=False)
         for proxy in setup.proxies:
             proxy.hold_from(trigger)
         waiting = InBackground(lambda: take_and_release(any_deployment.lock()))
-        try:  # a proxy that triggers early also holds back an attempt, so the other never triggers
+        try:  # this wait may fail: one proxy can hold back an attempt before the other is triggered
             eventually(lambda: all(proxy.is_holding for proxy in setup.proxies), what="it is about to listen")
         finally:
             setup.free()
@@ -249,7 +249,7 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
 def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
     engine_kind: str, nodes: LocalNodes
 ) -> None:
-    """The other nodes have already reported that the key is free."""
+    """The first node's handshake stays blocked, so the waiter must act on the other nodes' reports."""
     with HoldingProxies("RedLock", engine_kind, list(nodes)) as holding:
         any_deployment = holding.deployment
         holding.warm_up()
@@ -273,7 +273,7 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
 
 
 def test_waiter_acquires_once_a_quorum_is_free_despite_stale_tokens(five_nodes: Deployment) -> None:
-    """No attempt is made while fewer nodes are free."""
+    """The waiter makes no attempt while fewer than a quorum of nodes are free."""
     first, second, third, *rest = five_nodes.in_order()
     five_nodes.take()
     waiting = five_nodes.waiter()
@@ -303,7 +303,7 @@ def test_waiter_does_not_flood_the_nodes_if_only_a_minority_is_free(five_nodes: 
             after = [command_calls(node, "SET", "PTTL", "EVALSHA", "EVAL") for node in five_nodes.servers]
             assert max(new - old for old, new in zip(before, after, strict=True)) <= 20
             assert waiting.is_alive()
-            for node in free:  # attempts are undone at once
+            for node in free:  # the waiter's failed attempts leave no tokens on the free nodes
                 eventually(lambda node=node: raw(node, "EXISTS", NAME) == 0)  # type: ignore[misc]
             holder.ask(["DEL", NAME])
             freed = time.monotonic()

@@ -38,7 +38,7 @@ def test_local_waiters_acquire_in_arrival_order(deployment: Deployment, waiters:
 
 
 def test_holder_that_reacquires_at_once_does_not_overtake_a_waiter(deployment: Deployment) -> None:
-    """The key is free at that moment, and the waiter has not woken up yet."""
+    """The key is free during the holder's second acquire, because the waiter has not woken up yet."""
     lock = deployment.lock(max_handoffs=0)
     for number in range(10):
         waiters = Waiters(lambda: deployment.lock(max_handoffs=0))
@@ -56,10 +56,10 @@ def test_holder_that_reacquires_at_once_does_not_overtake_a_waiter(deployment: D
 def test_only_the_first_local_waiter_sends_attempts(
     deployment: Deployment, waiters: Waiters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wait_loop, "HAND_OFF_WAIT_NS", 10**10)  # so that a slow machine causes no requests
+    monkeypatch.setattr(wait_loop, "HAND_OFF_WAIT_NS", 10**10)  # queued waiters must not time out and poll
     deployment.take()
     first = deployment.in_order()[0]
-    ttl_query_count = command_calls(first, "PTTL") + 2  # two are part of joining the queue on the server
+    ttl_query_count = command_calls(first, "PTTL") + 2  # joining the server-side queue runs two PTTLs
     waiters.join(0)
     eventually(
         lambda: command_calls(first, "PTTL") > ttl_query_count, what="it has asked for the life of the key"
@@ -88,7 +88,7 @@ def test_different_lock_names_have_separate_queues(deployment: Deployment, waite
 
 
 def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey: LocalNode) -> None:
-    """The key has the same name but another type, so neither lock can be handed off to the other."""
+    """The two locks store different Redis types under the same key, so a hand-off is impossible."""
     plain, reentrant = (
         lock_type(valkey.url, NAME, engine=engine_kind) for lock_type in (redbolt.Lock, redbolt.ReentrantLock)
     )
@@ -104,7 +104,7 @@ def test_plain_and_reentrant_locks_have_separate_queues(engine_kind: str, valkey
 def test_a_waiter_that_times_out_leaves_the_queue(
     deployment: Deployment, waiters: Waiters, position: int
 ) -> None:
-    """The waiter is first, second (the stall checker), in the middle, or last."""
+    """The waiter that times out is first, second (the stall checker), in the middle, or last in the queue."""
     deployment.take()
     timeout = 0.1 * SLACK
     for number in range(5):
@@ -140,7 +140,7 @@ def test_timeouts_during_hand_offs_do_not_affect_other_waiters(
 def test_stall_checker_wakes_the_first_waiter_if_the_holder_never_releases(
     deployment: Deployment, waiters: Waiters, checker_leaves: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lock was handed to a waiter that never releases it, and the next one does not know it is first."""
+    """A hand-off does not wake the waiter that becomes first, so only the stall checker can wake it."""
     timeout = 0.3 * SLACK
     for module in ("wait_loop", "queue"):
         monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(timeout * 1e9))
@@ -181,10 +181,10 @@ def test_waiters_acquire_in_order_as_unreleased_leases_expire(
 def test_clock_jump_wakes_only_the_waiters_that_have_timed_out(
     deployment: Deployment, waiters: Waiters, clock
 ) -> None:
-    """No other event wakes these waiters."""
+    """The lock stays held during the jump, so only the clock change can wake the two timed-out waiters."""
     deployment.take(200_000)
     for number, timeout in enumerate([500.0, 100.0, 100.0, 500.0]):
-        lock = deployment.lock(timeout=10_000, node_timeout=2000)  # a request may be in flight
+        lock = deployment.lock(timeout=10_000, node_timeout=2000)  # requests must survive the clock jump
         waiters.join(number, lock, blocking_timeout=timeout)
     waiters.wait_until_listening()
     clock(101)
@@ -192,11 +192,11 @@ def test_clock_jump_wakes_only_the_waiters_that_have_timed_out(
     assert waiters.size == 2
     deployment.free()
     assert waiters.end() == [True, False, False, True]
-    assert_no_keys_left(deployment.servers)  # before the clock is reset
+    assert_no_keys_left(deployment.servers)  # the cleanup must finish before the fixture resets the clock
 
 
 def test_clock_jump_times_out_all_queued_waiters(deployment: Deployment, waiters: Waiters, clock) -> None:
-    """This includes waiters that become first only then, and have not asked the servers themselves."""
+    """Even waiters that reach the front only after the jump, and never sent an attempt, return False."""
     for _ in range(5):
         deployment.take(20_000_000)
         for number in range(6):
@@ -206,7 +206,7 @@ def test_clock_jump_times_out_all_queued_waiters(deployment: Deployment, waiters
         clock(101)
         assert waiters.end() == [False] * 6
         deployment.free()
-        assert_no_keys_left(deployment.servers)  # before the next jump makes an unsent undo expire
+        assert_no_keys_left(deployment.servers)  # wait for the undos, which the next jump would expire
 
 
 # ---- waiters with special arguments ----
@@ -214,7 +214,7 @@ def test_clock_jump_times_out_all_queued_waiters(deployment: Deployment, waiters
 
 def attempt_count(deployment: Deployment) -> int:
     """How many attempts have reached the servers, once none is in progress."""
-    # Servers that reply after the request is decided also get an undo, which is a script.
+    # For plain locks count only SET, because their script calls are undos and not attempts.
     names = ("evalsha", "eval") if deployment.lock_type == "ReentrantLock" else ("set",)
     return stable_count(lambda: sum(command_calls(server, *names) for server in deployment.servers))
 
@@ -328,7 +328,7 @@ def test_callers_that_share_a_thread_local_lock_acquire_in_order(deployment: Dep
 
 @pytest.mark.parametrize("renewed", [False, True])
 def test_fifty_threads_all_acquire_and_lose_no_update(deployment: Deployment, renewed: bool) -> None:
-    """The scheduler decides when a thread joins the queue, so the order is left to the tests above."""
+    """The order of acquisition depends on thread scheduling, so it is not checked."""
     threads, rounds = 50, 6
     counter = 0
     inside: list[int] = []

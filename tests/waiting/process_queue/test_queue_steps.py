@@ -104,7 +104,7 @@ def accept(waiter: Waiter) -> None:
 
 
 def test_the_first_waiter_is_woken_when_the_stall_checker_leaves(harness: QueueHarness) -> None:
-    """The first waiter is woken at once, since the stall checker can no longer do it."""
+    """The stall checker would wake the first waiter later, so it must do that before it leaves."""
     first, second = harness.waiter(), harness.waiter()
     harness.queue.stall_checker = second
     harness.queue.leave(second)
@@ -160,7 +160,7 @@ def test_a_lease_is_undone_if_the_waiter_leaves_without_accepting_it(harness: Qu
 
 
 def test_a_waiter_that_accepts_during_the_hand_off_keeps_the_lease(harness: QueueHarness) -> None:
-    """The waiter has accepted the lease already, so it keeps it."""
+    """The waiter accepts the lease and leaves the queue while `deliver` is still running."""
     first = harness.waiter()
     assert harness.reserve() is first
     lease = harness.lease()

@@ -1,4 +1,4 @@
-"""Waiters that act as separate processes."""
+"""Fixtures for the server-side queue tests, whose contenders act as separate processes."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def long_lived_entries(monkeypatch):
 
 @pytest.fixture
 def notifications_only(monkeypatch):
-    """Make confirmations so rare that only a notification wakes a waiter while the lock is held."""
+    """Make waiters confirm their queue entries only once a minute, so that only notifications wake them."""
     confirm_every(monkeypatch, 60_000)
 
 

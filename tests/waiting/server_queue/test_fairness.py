@@ -115,7 +115,7 @@ def test_waiter_follows_the_failover_from_a_frozen_primary(engine_kind, waiting)
         old = group.primary
         [replica] = [node for node in group.servers if node is not old]
         raw(old, "SET", "name", "other", "PX", 60_000)
-        # An attempt that is under way to the old primary lasts its node timeout, by default up to 3 s.
+        # Use a short node timeout: by default, an attempt on the frozen primary could block for 3 s.
         lock = redbolt.Lock(group.url, "name", 60, waiting=waiting, engine=engine_kind, node_timeout=0.5)
         waiter = InBackground(lambda: lock.acquire() and not lock.release())
         eventually(lambda: lock.waiting.reason != "not waited yet" and raw(replica, "EXISTS", "name"))
@@ -160,7 +160,7 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
         eventually(lambda: sum(argv == ("PTTL", "Lock") for argv in monitor.seen()), WAIT_TIMEOUT)
     with Monitor(valkey) as monitor:
         started = time.monotonic()
-        threading.Event().wait(4.5)  # the span that is measured
+        threading.Event().wait(4.5)  # the measurement window
         seen, took = [argv for argv in monitor.seen() if argv[0][0] != "."], time.monotonic() - started
     for standby in standbys:
         standby.close()
@@ -170,7 +170,7 @@ def test_an_idle_process_sends_two_requests_a_second_at_most(engine_kind, valkey
     for waiter in waiters:
         waiter.result()
     for name in *factories, "Leader":
-        # For a fair lock, a process sends three requests every 1.5 s: both ends of the span may have some.
+        # A fair lock sends a burst of three requests every 1.5 s, so the window may catch an extra burst.
         allowance = 3 if name == "Fair" else 0
         with timing_check():
             assert 0 < sum(name in argv for argv in seen) <= 2 * (2 * took + allowance), name

@@ -48,7 +48,7 @@ def test_nonblocking_loop_yields_to_a_queued_waiter_after_a_streak(contenders, c
     begin_last_hold_of_streak(holder, clock)
     with FaultProxy(contenders.server) as proxy:
         waiter = contenders.waiter(url=proxy.url)
-        proxy.delay(up=0.15)  # longer than any delay of the holder, so the waiter wins no race
+        proxy.delay(up=0.15)  # slows the waiter, so that it can win only if the holder yields
 
         holder.release()
         assert not holder.do(lambda: holder.lock.acquire(**arguments))
@@ -62,7 +62,7 @@ def test_nonblocking_loop_yields_to_a_queued_waiter_after_a_streak(contenders, c
 
 @pytest.mark.parametrize("permissions", ["~*", "~{name}"])
 def test_nonblocking_loop_still_acquires_after_a_streak_if_nobody_waits(contenders, clock, permissions):
-    """This also holds for a user without permission to read the queue."""
+    """The acquire succeeds even if the user has no permission to read the queue."""
     contenders.ask(
         "ACL", "SETUSER", "loop", "reset", "on", ">secret", permissions.format(name=contenders.name), "+@all"
     )

@@ -41,7 +41,7 @@ def long_pop_timeout(monkeypatch):
 
 @pytest.fixture
 def front(node):
-    redbolt.close()  # the queues of earlier tests cache their pipelining state
+    redbolt.close()  # discards pipelining state cached by earlier tests
     raw(node, "CONFIG", "RESETSTAT")
     with QueueFront(node.url, NAME) as created:
         yield created
@@ -59,7 +59,7 @@ def start_next_waiter(front, acquire, **queue_options):
 def hot_lock(front, url, engine_kind, **options):
     """A lock that has been queued before, so its next acquire takes the contended fast path."""
     lock = redbolt.Lock(url, NAME, engine=engine_kind, thread_local=False, **options)
-    for _ in range(2):  # this also detects which commands the server supports
+    for _ in range(2):  # the warm-up also detects which commands the server supports
         waiter = start_next_waiter(front, lock.acquire, zeros="")
         front.release("successor")
         assert waiter.result()
@@ -122,7 +122,7 @@ def test_validity_counts_from_when_the_pipelined_acquire_was_sent(node, front, e
     assert waiter.result()
 
     waited = (now_ns() - sent_before_ns) / 1e9
-    assert lock.left() <= 100 - 1.002 - waited  # minus the drift
+    assert lock.left() <= 100 - 1.002 - waited  # 1.002 s is the clock drift allowance
     lock.release()
 
 

@@ -108,7 +108,7 @@ def test_waiter_acquires_when_an_abandoned_lease_expires(contenders, frequent_co
 
 @pytest.mark.parametrize("dead", [1, 30])
 def test_expired_queue_entries_are_skipped(contenders, notifications_only, dead):
-    """The entries are skipped even while other clients hold the lock, so that no waiter sees it free."""
+    """Expired entries are removed even while another client holds the lock and no waiter sees it free."""
     contenders.ask("SET", "name", "other", "PX", 30_000)
     for number in range(dead):
         contenders.ask("ZADD", TICKETS, 1, number)
@@ -120,7 +120,7 @@ def test_expired_queue_entries_are_skipped(contenders, notifications_only, dead)
 
 
 def test_dead_first_waiter_of_an_earlier_release_is_skipped(contenders):
-    """Such a waiter has no queue entry with a deadline."""
+    """A waiter of an older redbolt version has only a ticket, and no queue entry that could expire."""
     holder = contenders.new().acquire().wait_until_held()
     contenders.ask("ZADD", TICKETS, 1, "dead")
     contenders.assert_served_in_order(holder, contenders.waiter())
@@ -128,10 +128,10 @@ def test_dead_first_waiter_of_an_earlier_release_is_skipped(contenders):
 
 @pytest.mark.parametrize(("contenders", "engine_kind"), [("threads", "pure")], indirect=["contenders"])
 def test_a_redlock_leaves_the_queue_without_the_watchdog(contenders, monkeypatch):
-    """A process that ends by os._exit gives the watchdog no time to send an undo."""
+    """The release itself must leave the queue, because after os._exit the watchdog cannot send an undo."""
     contenders.lock_type = "RedLock"
     holder = contenders.holder()
-    # The other nodes may have granted the lock first. The release would then skip the queue's node.
+    # Mark all nodes as written. If the others formed the quorum, the release would skip the queue's node.
     holder.do(lambda: holder.lock.lease.touch((1 << len(contenders.nodes)) - 1))
     monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     contenders.assert_served_in_order(holder)

@@ -22,7 +22,7 @@ function string.format(form, ...)
   return wide.format(form, unpack(values))
 end
 """
-"""Makes "%d" overflow as on a server where it has 32 bits."""
+"""A Lua prelude that makes "%d" in string.format overflow at 32 bits, as it does on some servers."""
 
 
 class Script:
@@ -131,7 +131,7 @@ def test_fast_path_join_adds_a_queue_entry_with_few_commands(script, nodes):
 def test_new_waiter_is_told_to_check_again_when_the_key_expires(script, ttl_ms):
     script.fill_queue()
     script.set_ttl(90_000)
-    # Within one script the key cannot expire, however slow the machine is.
+    # Set the key inside the script, so that it cannot expire before the join on a slow machine.
     script.source = b"redis.call('set', KEYS[1], 'other', 'PX', %d)\n%b" % (ttl_ms, script.source)
     before = script.now()
 

@@ -39,7 +39,7 @@ def queued_holder(contenders, begin=lambda contender: contender.acquire(), **opt
 def test_a_long_hold_ends_the_turn_unless_max_handoffs_is_raised(
     contenders, clock, monkeypatch, lock_type, max_handoffs
 ):
-    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)  # a busy machine has long round trips
+    monkeypatch.setattr(turn_limits, "_ROUND_TRIPS_PER_TURN", 0)  # slow round trips must not extend the turn
     contenders.lock_type = lock_type
     holder = queued_holder(contenders, max_handoffs=max_handoffs)
     other = contenders.waiter()

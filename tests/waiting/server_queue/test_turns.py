@@ -102,7 +102,7 @@ def test_holder_that_lost_its_lease_leaves_the_queue_on_release(contenders):
 def sellers(contenders):
     """A transaction that has the hot lock, and one that waits for it."""
     contenders.transaction(warm := contenders.new()).acquisition.result(WAIT_TIMEOUT)["{name}other"] = 1
-    warm.commit()  # the server knows the script now
+    warm.commit()  # loads the commit script into the server's cache
     second, first = contenders.holder(), contenders.transaction(contenders.new())
     contenders.wait_for_tickets(2)
     second.release()
@@ -130,14 +130,14 @@ def test_a_transaction_begins_with_a_full_lease(contenders, sellers):
         first.commit()
         second.acquisition.result(WAIT_TIMEOUT)
         writes = [argv for argv in monitor.seen() if argv[0] in ("SET", ".SET") and argv[1] == "name"]
-    assert writes[-1][-1] == "30000"  # a renewal could hide a shorter lease from PTTL
+    assert writes[-1][-1] == "30000"  # checks the SET itself, since a renewal could mask a short TTL
     assert contenders.ask("PTTL", "name") > 15_000
     assert second.do(second.lock.left) > 15
     second.commit()
 
 
 def test_reservation_message_contains_no_transaction_data(contenders, sellers):
-    """This holds even for a waiter of an earlier release, which requests the data with a digest."""
+    """No data is published even if the waiter's entry requests it with a digest, as older versions do."""
     first, second = sellers
     [ticket] = contenders.ask("ZRANGE", TICKETS, 1, 1)
     assert contenders.ask("HGET", ENTRIES, ticket).split(b" ")[-1] == b""

@@ -95,7 +95,7 @@ def test_waiter_falls_back_if_one_queue_permission_is_missing(contenders, permit
 def test_waiters_poll_behind_a_sharding_proxy(contenders, tmp_path):
     with sharding_proxy(contenders.nodes, tmp_path) as contenders.url:
         holder, *waiters = callers = [contenders.new() for _ in range(3)]
-        # The proxy hangs up on deletes that it does not know.
+        # Warm up: the proxy hangs up on unsupported delete commands until each engine has stopped using them.
         for number, contender in enumerate(callers * 2):
             with (
                 suppress(redbolt.ReleaseUnconfirmed),

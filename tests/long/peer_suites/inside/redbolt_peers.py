@@ -66,7 +66,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Count each test once: by its call, or by the phase that kept it from being called."""
+    """Count each test's outcome, and any setup or teardown that did not pass. Record failure messages."""
     if report.when == "call" or report.outcome != "passed":
         outcomes[report.outcome if report.when == "call" else f"{report.outcome} at {report.when}"] += 1
     if report.outcome == "failed":

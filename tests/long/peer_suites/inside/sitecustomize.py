@@ -20,7 +20,7 @@ ORIGINAL_MODULES = ("redis.lock", "redis.asyncio.lock", "valkey.lock", "valkey.a
 
 
 def _count(label: str) -> None:
-    """Write a line; one write for each, since several processes share the file."""
+    """Append the label to the counts file in a single write, since several processes share the file."""
     descriptor = os.open(os.environ["REDBOLT_PEER_COUNTS"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(descriptor, f"{label}\n".encode())
     os.close(descriptor)
@@ -59,7 +59,7 @@ replacements: list[tuple[Any, Any]] = []
 
 
 def _install() -> None:
-    """Call `redbolt.compat.install`, and count who sends each attempt."""
+    """Call `redbolt.compat.install`, and count the acquires that redbolt and the client library each send."""
     methods = import_module("redbolt.compat.redis_py._methods").Replacements
     sender_for = methods._sender_for
 

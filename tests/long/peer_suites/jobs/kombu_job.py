@@ -22,7 +22,7 @@ POLL_INTERVAL = 0.1
 
 @pytest.fixture
 def consumers(url: str) -> Iterator[tuple[Connection, Connection]]:
-    """Two connections; the first one has taken a message, and does nothing with it."""
+    """Two consumer connections. The first has received a message and never acknowledges it."""
     Redis.from_url(url).flushall()
     with (
         Connection(url, transport_options=OPTIONS) as first,

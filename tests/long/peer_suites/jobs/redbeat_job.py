@@ -1,4 +1,4 @@
-"""celery-redbeat: a scheduler holds its lock while it sends due tasks; a second one waits for its end."""
+"""celery-redbeat: a scheduler holds a lock while it sends tasks, and a standby takes over when it stops."""
 
 # mypy: disable-error-code="import-not-found, import-untyped"
 
