@@ -127,12 +127,12 @@ class LocalNodes:
         return self._count
 
     def __iter__(self) -> Iterator[LocalNode]:
-        return iter(self._running_nodes())
+        return iter(self._require_started_nodes())
 
     def __getitem__(self, index: int) -> LocalNode:
-        return self._running_nodes()[index]
+        return self._require_started_nodes()[index]
 
-    def _running_nodes(self) -> tuple[LocalNode, ...]:
+    def _require_started_nodes(self) -> tuple[LocalNode, ...]:
         if not self._nodes:
             raise RuntimeError("the servers are not running: use `with LocalNodes(...) as nodes:`")
         return self._nodes

@@ -59,7 +59,7 @@ class SessionLock(SessionBase):
         """Run the release of a grant to completion."""
         run_blocking_steps(self._release_grant(grant))
 
-    def _run_acquire(self, steps: BlockingSteps, pending: PendingAcquire) -> Any:
+    def _drive_acquire_steps(self, steps: BlockingSteps, pending: PendingAcquire) -> Any:
         """Run a backend acquire to completion."""
         try:
             for seconds in steps:
@@ -110,7 +110,7 @@ class SessionLock(SessionBase):
             elif self._entry_kind == "read" and (outer := self._find_claim(caller, "write", "read")):
                 caller.note_reentry(outer)
                 claim = self._register_claim(outer.grant, caller)
-            elif self._can_attempt(own_claim, caller, deadline_ns):
+            elif self._can_attempt_claim(own_claim, caller, deadline_ns):
                 label = self._token_label or call_site_label(caller.name, 1, not self._can_verify)
                 if resume := self._reacquire_callback(caller, deadline_ns):
                     yield partial(self._call_blocking, partial(resume, label, pending))
@@ -118,7 +118,9 @@ class SessionLock(SessionBase):
                 check_ns = began_ns + FIRST_CHECK_NS if deadline_ns is None else NEVER
                 while pending.granted is None:
                     steps = self._acquire_on_backend(label, deadline_ns, pending)
-                    yield partial(self._run_acquire, _monitor_wait(self, caller, steps, check_ns), pending)
+                    yield partial(
+                        self._drive_acquire_steps, _monitor_wait(self, caller, steps, check_ns), pending
+                    )
                     if not self._discard_lost_grant(pending):
                         break
                 if pending.granted is not None:
@@ -175,7 +177,7 @@ class SessionLock(SessionBase):
                 return claim
         return None
 
-    def _can_attempt(self, own_claim: Claim | None, caller: Caller, deadline_ns: int | None) -> bool:
+    def _can_attempt_claim(self, own_claim: Claim | None, caller: Caller, deadline_ns: int | None) -> bool:
         """Return False if a non-blocking acquire must fail because the caller already holds the lock.
 
         Raises `LockError` if a blocking acquire would wait for the caller's own lock.
