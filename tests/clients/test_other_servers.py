@@ -55,7 +55,7 @@ def test_a_released_hash_has_no_ttl_on_kvrocks(engine_kind, request):
 
 def take_when_free(client, name):
     deadline = time.monotonic() + 30
-    while not client.set(name, "rival", nx=True):
+    while not client.set(name, "contender", nx=True):
         assert time.monotonic() < deadline
 
 
@@ -77,7 +77,7 @@ def test_first_release_behind_twemproxy_succeeds_if_a_contender_acquires_immedia
             with lock_class(client, name):
                 taken = pool.submit(take_when_free, contender, name)
             taken.result()
-            assert contender.get(name) == b"rival"
+            assert contender.get(name) == b"contender"
 
 
 @pytest.mark.slow

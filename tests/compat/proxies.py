@@ -25,11 +25,11 @@ class BlackholeProxy(FaultProxy):
             link.lossy = True
         self.clear_faults()
 
-    def _add(self, link, flow, item, pause=0.0):
+    def _add(self, link, flow, item, delay=0.0):
         if link in self._blackholed_links:
             link.lossy = True
         else:
-            super()._add(link, flow, item, pause)
+            super()._add(link, flow, item, delay)
 
 
 class MaintenanceProxy(FaultProxy):
@@ -49,10 +49,10 @@ class MaintenanceProxy(FaultProxy):
 
         self._call(announce)
 
-    def _add(self, link, flow, item, pause=0.0):
+    def _add(self, link, flow, item, delay=0.0):
         if flow is link.up and isinstance(item, bytes) and _SUBSCRIPTION in item:
             self._subscribers.append(link)
-        super()._add(link, flow, item, pause)
+        super()._add(link, flow, item, delay)
 
     def _take_reply(self, link, command, reply):
         super()._take_reply(link, command, b"+OK\r\n" if b"MAINT_NOTIFICATIONS" in reply else reply)

@@ -74,7 +74,7 @@ def test_waiter_keeps_its_deadline_if_its_connection_is_blackholed(
     lock = harness.redbolt_lock(
         connect(retries=3), NAME, timeout=60, sleep=TIMEOUT, **timeout_option if given_to == "lock" else {}
     )
-    raw(valkey, "SET", NAME, "rival")
+    raw(valkey, "SET", NAME, "contender")
     before_attempts(lock, lambda count: count == 3 and proxy.blackhole_open_connections())
 
     began = time.monotonic()
@@ -87,7 +87,7 @@ def test_waiter_keeps_its_deadline_if_its_connection_is_blackholed(
 def test_retry_does_not_restart_the_blocking_timeout(harness, valkey, proxy, connect):
     """The lost attempt uses up the whole blocking timeout, so at most one retry may follow."""
     lock = harness.redbolt_lock(connect(retries=3), NAME, timeout=60, sleep=0.01, blocking_timeout=TIMEOUT)
-    raw(valkey, "SET", NAME, "rival")
+    raw(valkey, "SET", NAME, "contender")
     attempts = []
     before_attempts(lock, attempts.append)
     proxy.blackhole_open_connections()
@@ -101,7 +101,7 @@ def test_waiter_acquires_after_its_connection_is_blackholed_twice(harness, valke
     lock = harness.redbolt_lock(
         connect(retries=3), NAME, timeout=60, sleep=TIMEOUT, blocking_timeout=12 * TIMEOUT
     )
-    raw(valkey, "SET", NAME, "rival")
+    raw(valkey, "SET", NAME, "contender")
 
     def inject_fault(count):
         if count in (1, 4):
@@ -132,7 +132,7 @@ def test_lost_attempt_with_a_custom_token_raises_timeout_error_if_the_lock_is_fr
 
 
 @pytest.mark.parametrize(
-    "command", [("SET", NAME, "rival"), ("HSET", NAME, "rival", 1)], ids=["text", "hash"]
+    "command", [("SET", NAME, "contender"), ("HSET", NAME, "contender", 1)], ids=["text", "hash"]
 )
 def test_lost_attempt_with_a_custom_token_returns_false_if_the_lock_is_held(
     harness, valkey, proxy, connect, command

@@ -694,7 +694,7 @@ def test_acquire_forever_creates_a_key_without_a_ttl(engine: Engine, node: Local
     assert send_request(engine, RELEASE, OWNER).deleted == 1
 
 
-def test_add_time_and_set_time_change_the_ttl_only_for_the_owning_token(
+def test_add_time_and_set_ttl_change_the_ttl_only_for_the_owning_token(
     engine: Engine, node: LocalNode
 ) -> None:
     def assert_ttl(min_ms: int, max_ms: int) -> None:

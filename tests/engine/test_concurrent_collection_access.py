@@ -167,7 +167,7 @@ def test_overdue_waiters_are_woken_while_others_join(engine_of, unused_node):
     class Waiter:
         was_woken = False
 
-        def gives_up_ns(self, since_ns):
+        def outage_deadline_ns(self, since_ns):
             return 0
 
         def wake(self):

@@ -148,8 +148,8 @@ def test_every_command_falls_back_to_eval_on_any_proxy_error_text(
             else:
                 engine.request(votes, command, b"key", (TOKEN, *arguments[1:]), 1, node_timeout_ns)
             assert votes.verdict == GRANTED
-        commands_of_next_release = [received.name for received in node.received() if received.name != "PING"]
-        assert len(commands_of_next_release) == len(command.variants) - 1 + 6
+        sent_commands = [received.name for received in node.received() if received.name != "PING"]
+        assert len(sent_commands) == len(command.variants) - 1 + 6
 
 
 def test_unknown_error_causes_no_fallback_from_a_variant_that_has_worked(
@@ -189,12 +189,12 @@ def test_unsupported_variants_are_probed_again_after_five_minutes(
     with ScriptedNode(answer=by_command(DELIFEQ=delete, DELEX=delete, EVALSHA=b":1\r\n", SET=OK)) as node:
         engine = engine_of(node.url)
 
-        def commands_of_next_release() -> list[str]:
+        def sent_commands() -> list[str]:
             before = len(node.received())
             assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
             return [command.name for command in node.received()[before:] if command.name != "PING"]
 
-        assert [commands_of_next_release() for _ in range(4)] == [
+        assert [sent_commands() for _ in range(4)] == [
             ["EVAL"],
             ["DELIFEQ", "EVAL"],
             ["DELEX", "EVAL"],
@@ -202,10 +202,10 @@ def test_unsupported_variants_are_probed_again_after_five_minutes(
         ]
         upgraded.append("it")
         clock(200)
-        assert commands_of_next_release() == ["EVALSHA"]
+        assert sent_commands() == ["EVALSHA"]
         clock(101)
-        assert commands_of_next_release() == ["DELIFEQ", "EVAL"]
-        assert commands_of_next_release() == ["DELIFEQ"]
+        assert sent_commands() == ["DELIFEQ", "EVAL"]
+        assert sent_commands() == ["DELIFEQ"]
         send_request(engine, EXISTS)
 
 

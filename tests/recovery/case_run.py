@@ -165,7 +165,7 @@ class CaseRun:
 
     def _watch(self, name):
         if name not in self.contender_uses:
-            self.contender_uses[name] = self.watcher.start(name, insists=True)
+            self.contender_uses[name] = self.watcher.start(name, retries_acquire=True)
 
     def _check_release(self, use):
         """Have the watcher check that the lock becomes free. Successful calls of a burst are skipped, to

@@ -55,7 +55,7 @@ SAMPLE = parse_cases(
     "name_moves_silent-redis-Lock-holds-nonblocking-busy-native-tasks",
     "full-redis-Lock-burst-blocking-busy-native-threads",
     "full_hangs_up-redis-Lock-holds-nonblocking-busy-pure-threads",
-    "silence-redis-InstalledWithTimeout-waits_in_vain-blocking-busy-native-threads",
+    "silence-redis-InstalledWithTimeout-wait_times_out-blocking-busy-native-threads",
     "sentinel_failover-sentinel-Lock-waits-nonblocking-busy-pure-gevent",
     "restart-postgresql-SqlLock-releases-blocking-idle-pure-eventlet",
     "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-pure-threads",
@@ -91,11 +91,11 @@ def exclusion_reason(case):
         return "the servers announce their own addresses, so no route can withhold a reply"
     if case.moment == "awaits_reply" and issubclass(call, Once):
         return "the end of a job takes several requests"
-    if case.moment == "waits_at_door" and (
+    if case.moment == "pipelines_acquire" and (
         case.call not in ("Lock", "Transaction") or case.concurrency == "tasks"
     ):
         return "only a thread makes an attempt ahead, for a Lock and its transactions"
-    if case.moment == "waits_at_door" and (case.deployment != "redis" or fault.keeps_connections):
+    if case.moment == "pipelines_acquire" and (case.deployment != "redis" or fault.keeps_connections):
         return "no route can withhold the reply, or the fault does not touch it"
     if case.moment == "forks" and (case.concurrency != "threads" or fault.keeps_connections):
         return "the child has no event loop, or never had a connection to be spared"

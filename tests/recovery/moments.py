@@ -102,7 +102,7 @@ def waits(run):
     run.handover = run.watcher.finish(holder), run.subject.finish(use)
 
 
-def waits_in_vain(run):
+def wait_times_out(run):
     """The watcher holds the lock beyond the waiter's deadline."""
     holder = run.watcher.hold(NAME)
     use = run.subject.start(NAME, wait=8)
@@ -112,7 +112,7 @@ def waits_in_vain(run):
     run.watcher.leave(holder)
 
 
-def waits_at_door(run):
+def pipelines_acquire(run):
     """The server has granted a pipelined acquire, and the fault begins before the reply arrives."""
     [route] = run.deployment.routes
     with QueueFront(run.deployment.watcher_urls[0], NAME) as front:
@@ -125,7 +125,7 @@ def waits_at_door(run):
             front.release("successor")
             run.subject.finish(use)
         else:
-            raise TimingFailure("the waiter has never asked for a door")
+            raise TimingFailure("the waiter never blocked on a wake-up key")
 
         pop_count = front.pop_count()
         front.release("holder")
@@ -144,7 +144,7 @@ def waits_at_door(run):
 MOMENTS = {
     moment.__name__: moment
     for moment in (
-        quiet, forks, burst, holds, releases, repeats_release, awaits_reply, waits, waits_in_vain,
-        waits_at_door,
+        quiet, forks, burst, holds, releases, repeats_release, awaits_reply, waits, wait_times_out,
+        pipelines_acquire,
     )
 }  # fmt: skip

@@ -31,7 +31,7 @@ class Use:
     Attributes:
         wait: the ``blocking_timeout``; 0 for a call that does not wait.
         stays: whether the caller holds the lock until `Process.leave` is called.
-        insists: whether the caller retries until it has acquired the lock.
+        retries_acquire: whether the caller retries until it has acquired the lock.
         repeats_release: whether the caller retries a failed release.
         forks: whether the call runs in a forked child.
         entered, leaving: the caller held the lock between these times.
@@ -43,7 +43,7 @@ class Use:
     name: str
     wait: float = 0
     stays: bool = False
-    insists: bool = False
+    retries_acquire: bool = False
     repeats_release: bool = False
     forks: bool = False
     began: float | None = field(default=None, init=False)

@@ -51,7 +51,7 @@ class Caller:
                 await self.call.use(self.command["name"], self.command["wait"], self)
             except Exception as raised:
                 error = f"{type(raised).__name__}: {raised}"
-            if self.has_entered or self.must_leave or not self.command["insists"]:
+            if self.has_entered or self.must_leave or not self.command["retries_acquire"]:
                 break
             await self.call.sleep(2 * POLL_INTERVAL)
         self.report("ended", error=error)

@@ -40,7 +40,7 @@ with article_table(), ThreadPoolExecutor(2) as buyers:
 
     contender = redbolt.sql.Lock(connection, "lock:article:chair")
     if contender.acquire(blocking_timeout=0.3):
-        print("a rival has entered")
+        print("a contender has entered")
         contender.release()
     second = buyers.submit(buy)
     may_commit.set_result(None)

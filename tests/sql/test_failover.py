@@ -95,7 +95,7 @@ def test_a_standby_is_refused_until_it_is_promoted(standby):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("contenders_stay", [True, False], ids=["rivals stay", "rivals have left"])
+@pytest.mark.parametrize("contenders_stay", [True, False], ids=["contenders stay", "contenders have left"])
 def test_exit_raises_if_the_promoted_standby_never_received_the_lease(standby, contenders_stay):
     url = multi_host_url(standby)
     contenders = []

@@ -29,7 +29,7 @@ def network(database):
         redbolt.close()
 
 
-def idle_lock(database):
+def lock_with_idle_connection(database):
     with Lock(database, "job", blocking_timeout=TIMEOUT):
         return Lock(database, "job", blocking=False)
 
@@ -50,7 +50,7 @@ def test_lock_on_mariadb_takes_two_round_trips_after_an_idle_period(tls_mariadb)
 
 
 def test_idle_connection_is_closed_after_a_minute(database, clock):
-    lock = idle_lock(database.url)
+    lock = lock_with_idle_connection(database.url)
     stay_idle(lock, clock, 50)
     assert len(database.sessions()) == 1
     stay_idle(lock, clock, 10)
@@ -86,7 +86,7 @@ def test_call_connection_is_checked_once_after_the_renewal_connection_is_reset(d
 
 
 def test_no_statement_is_sent_on_a_connection_that_the_server_closed(database, clock, monkeypatch):
-    lock = idle_lock(database.url)
+    lock = lock_with_idle_connection(database.url)
     # With this backoff, a call times out unless its first try succeeds.
     monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)
     for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
@@ -102,7 +102,7 @@ def test_idle_connection_to_a_demoted_primary_is_replaced(database, clock):
     opened = []
     engine = engine_for(database.url, "psycopg")
     listen(engine, "connect", lambda connection, _: opened.append(connection))
-    lock = idle_lock(engine)
+    lock = lock_with_idle_connection(engine)
     opened[0].execute("SET default_transaction_read_only = on")
     opened[0].commit()
 
@@ -123,7 +123,7 @@ def test_idle_connection_to_a_demoted_primary_is_replaced(database, clock):
 def test_idle_connection_does_not_block_dropping_copying_or_renaming_the_database(database, clock, statement):
     database.admin("CREATE DATABASE tenant OWNER shop")
     try:
-        lock = idle_lock(database.url.removesuffix("shop") + "tenant")
+        lock = lock_with_idle_connection(database.url.removesuffix("shop") + "tenant")
         stay_idle(lock, clock, 10)
         with ThreadPoolExecutor(1) as pool:
             done = pool.submit(database.admin, statement)
@@ -139,7 +139,7 @@ def test_idle_connection_does_not_block_dropping_copying_or_renaming_the_databas
 def test_idle_connection_is_closed_early_without_access_to_pg_locks(database, clock):
     database.admin("REVOKE SELECT ON pg_locks FROM PUBLIC")
     try:
-        stay_idle(idle_lock(database.url), clock, 4)
+        stay_idle(lock_with_idle_connection(database.url), clock, 4)
         eventually(lambda: not database.sessions(), 20)
     finally:
         database.admin("GRANT SELECT ON pg_locks TO PUBLIC")
@@ -148,6 +148,6 @@ def test_idle_connection_is_closed_early_without_access_to_pg_locks(database, cl
 @on_postgresql
 def test_idle_connections_are_bounded_with_one_engine_per_job(database, clock):
     for _ in range(7):
-        lock = idle_lock(engine_for(database.url, "psycopg"))
+        lock = lock_with_idle_connection(engine_for(database.url, "psycopg"))
     stay_idle(lock, clock, 4)
     eventually(lambda: len(database.sessions()) == 4, 20)

@@ -43,7 +43,7 @@ class Contenders(ExitStack):
     def new(self, url=None, **options):
         owner = self.enter_context(ThreadOwner() if self.api == "threads" else TaskOwner())
         self._count += 1
-        query = f"?client_name=rival{self._count}"
+        query = f"?client_name=contender{self._count}"
         contender = Contender(owner)
         contender.api, contender.url = owner.locks, (url or self.url) + query
         servers = [node.url + query for node in self.nodes] if self.lock_type == "RedLock" else contender.url

@@ -65,9 +65,9 @@ class OtherClient:
         while count:
             found = reply_length(data, end)
             if found is None:
-                options = client.read()
-                assert options, "the server has hung up"
-                data += options
+                chunk = client.read()
+                assert chunk, "the server has hung up"
+                data += chunk
             else:
                 end, count = found, count - 1
         return data

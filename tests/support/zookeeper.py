@@ -115,7 +115,7 @@ class ZooKeepers:
 
     def isolate(self, index: int) -> None:
         """Partition this server from the others. Its clients still reach it."""
-        assert self._links, "needs cuttable=True"
+        assert self._links, "needs partitionable=True"
         for (source, target, _), link in self._links.items():
             if index in (source, target):
                 link.hold()

@@ -10,7 +10,7 @@ from tests.support.clients import eventually, raw
 
 @pytest.mark.parametrize("method", ["queue", "tracking"])
 def test_an_interrupt_leaks_no_listener(valkey, engine_kind, method):
-    raw(valkey, "SET", "name", "rival")
+    raw(valkey, "SET", "name", "contender")
     lock = redbolt.Lock(valkey.url, "name", engine=engine_kind, waiting=method, blocking_timeout=0.05)
 
     def interrupt_points():

@@ -57,7 +57,7 @@ def test_outage_is_logged_once_for_all_waiters(
         locks = [proxied.thread_lock(local_queue=number % 2 == 0) for number in range(6)]
         waiting = [InBackground(lambda lock=lock: take_and_release(lock)) for lock in locks]  # type: ignore[misc]
         tasks = InBackground(lambda: asyncio.run(work()))
-        eventually(lambda: outage_messages(log, logging.WARNING), 5, "it is said")
+        eventually(lambda: outage_messages(log, logging.WARNING), 5, "the outage is logged")
         assert time.monotonic() - began >= 1
         time.sleep(0.5)
         assert not outage_messages(log, logging.INFO)
@@ -164,6 +164,6 @@ def test_lock_names_are_quoted_and_escaped_in_messages(key: bytes, shown: str) -
     assert quoted(key) == shown
 
 
-def test_one_line_escapes_control_characters() -> None:
+def test_sanitize_for_log_escapes_control_characters() -> None:
     assert sanitize_for_log("no answer within 50 ms") == "no answer within 50 ms"
     assert sanitize_for_log("a\r\nb\x1b[0m\u2028é") == r"a\r\nb\x1b[0m\u2028é"

@@ -26,7 +26,7 @@ AttemptArguments: TypeAlias = "tuple[Votes, bytes, bytes | None, Settings, tuple
 class LockSteps(Protocol):
     """The interface of `redbolt._operations.steps`, where each function is documented.
 
-    mypy checks that module against this protocol. `test_the_native_steps_fulfil_the_protocol` checks the
+    mypy checks that module against this protocol. `test_cython_steps_match_the_protocol_defaults` checks the
     Cython implementation.
     """
 

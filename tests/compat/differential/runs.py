@@ -19,7 +19,7 @@ from tests.support.resp import NIL, reply
 from tests.support.timing_checks import TimingFailure
 
 NAME = "order:17"
-OTHER_TOKEN = "rival"
+OTHER_TOKEN = "contender"
 HANG_TIMEOUT = 9 * SLACK  # seconds without a retry, after which a call counts as ignoring its timeout
 IDLE_DELAY = 0.01  # seconds after which a loop or an engine notices that a connection was closed
 CALLS = {"acquire": (), "release": (), "extend": (100,), "reacquire": (), "owned": (), "locked": ()}

@@ -63,12 +63,12 @@ class Contender:
         self._since = time.monotonic()
         for url in self._urls:
             with timing_check():
-                assert raw(url, "SET", "name", "the rival's", "NX", "PX", CONTENDER_TTL_MS)
+                assert raw(url, "SET", "name", "the contender's", "NX", "PX", CONTENDER_TTL_MS)
 
     def verify_and_release(self, token: str) -> None:
         """Check that the old holder has not changed the key, nor tried to restore its own; then delete it."""
         for url in self._urls:
-            assert raw(url, "GET", "name") == b"the rival's"
+            assert raw(url, "GET", "name") == b"the contender's"
             ttl_ms = raw(url, "PTTL", "name")
             elapsed_ms = (time.monotonic() - self._since) * 1000
             assert CONTENDER_TTL_MS - elapsed_ms - 5 <= ttl_ms <= CONTENDER_TTL_MS

@@ -61,8 +61,8 @@ def hold_everywhere(actors, servers, style):
 
 
 @pytest.fixture
-def pace_clock(monkeypatch):
-    """Freeze the clock that rate-limits restores. Only ``pace_clock(seconds)`` advances it."""
+def advance_restore_clock(monkeypatch):
+    """Freeze the clock that rate-limits restores. Only ``advance_restore_clock(seconds)`` advances it."""
     moves = [restore_throttle.now_ns()]
     monkeypatch.setattr(restore_throttle, "now_ns", lambda: sum(moves))
     return lambda seconds: moves.append(int(seconds * 1e9))
@@ -71,11 +71,13 @@ def pace_clock(monkeypatch):
 @each_api
 @pytest.mark.parametrize("style", ["extend", "re-entry"])
 @pytest.mark.parametrize("age", [0, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.gate])])
-def test_unanswered_extension_leaves_the_key_on_that_server(actors, servers, style, age, pace_clock):
+def test_unanswered_extension_leaves_the_key_on_that_server(
+    actors, servers, style, age, advance_restore_clock
+):
     with FaultProxy(servers[2]) as proxy:
         route = [*servers[:2], proxy]
         extend, release = hold_everywhere(actors, route, style)
-        pace_clock(age)
+        advance_restore_clock(age)
         proxy.blackhole()
         assert extend()
         eventually(lambda: proxy.has_lost_bytes)
@@ -89,21 +91,21 @@ def test_unanswered_extension_leaves_the_key_on_that_server(actors, servers, sty
 
 @each_api
 @each_style
-def test_key_is_restored_at_most_once_a_second(actors, servers, style, pace_clock):
+def test_key_is_restored_at_most_once_a_second(actors, servers, style, advance_restore_clock):
     extend, release = hold_everywhere(actors, servers, style)
     for seconds, is_restored in (60, 1), (0.9, 0), (0.1, 1):
         raw(servers[2], "DEL", "name")
-        pace_clock(seconds)
+        advance_restore_clock(seconds)
         assert extend()
         assert keys_on(servers) == [1, 1, is_restored]
     release()
 
 
 @each_api
-def test_extension_returns_at_the_quorum_between_restores(actors, servers, pace_clock):
+def test_extension_returns_at_the_quorum_between_restores(actors, servers, advance_restore_clock):
     lock = actors.lock_on(urls_of(servers), timeout=3600, node_timeout=600)
     assert lock.acquire()
-    pace_clock(60)
+    advance_restore_clock(60)
     assert lock.reacquire()
     servers[2].pause()
     assert lock.reacquire()
@@ -111,14 +113,16 @@ def test_extension_returns_at_the_quorum_between_restores(actors, servers, pace_
 
 
 @each_api
-def test_lease_shorter_than_the_node_timeout_is_restored_on_a_slow_server(actors, servers, pace_clock):
+def test_lease_shorter_than_the_node_timeout_is_restored_on_a_slow_server(
+    actors, servers, advance_restore_clock
+):
     with FaultProxy(servers[2]) as proxy:
         lock = actors.lock_on(urls_of([*servers[:2], proxy]), timeout=30, node_timeout=60)
         with actors.lock_on(urls_of([*servers[:2], proxy]), "connect", quorum=3):
             assert lock.acquire()
         eventually(lambda: raw(servers[2], "DEL", "name"))
         proxy.delay(down=0.03)
-        pace_clock(60)
+        advance_restore_clock(60)
         assert lock.reacquire()
         assert keys_on(servers) == [1, 1, 1]
         lock.release()
@@ -136,11 +140,11 @@ def unlock(servers):
 @each_api
 @each_style
 def test_unlock_command_deletes_keys_restored_meanwhile(
-    actors, forced_engine, servers, style, pace_clock, monkeypatch
+    actors, forced_engine, servers, style, advance_restore_clock, monkeypatch
 ):
     def evict_then_extend(*arguments, evict=redis_locks.evict):
         was_evicted = evict(*arguments)
-        pace_clock(60)
+        advance_restore_clock(60)
         assert extend()
         assert keys_on(servers) == [1, 1, 1]
         return was_evicted

@@ -160,7 +160,7 @@ def test_token_prepared_before_the_wait_is_used_only_within_the_same_second(
 
 
 def test_fast_path_waits_out_a_turn_that_the_queue_leaves_unreserved(hot_lock):
-    hot_lock.ask("HSET", hot_lock.contender.keys[1], "turn", "0 0 0 rival")
+    hot_lock.ask("HSET", hot_lock.contender.keys[1], "turn", "0 0 0 contender")
     hot_lock.contender.release_when_waited_for()
     with hot_lock.lock() as lock:
         (ticket,) = hot_lock.tickets
@@ -325,19 +325,19 @@ class PromptContender:
 
     def hold(self):
         self.client.delete(*self.keys)
-        self.client.set(self.hot_lock.name, "rival", px=60_000)
-        self.client.zadd(self.keys[1], {"rival": 1})
+        self.client.set(self.hot_lock.name, "contender", px=60_000)
+        self.client.zadd(self.keys[1], {"contender": 1})
         self.hot_lock.lock()._wait_queue.note_contention(now_ns())
         self.hot_lock.tickets.clear()
         self.hot_lock.wait_loops.clear()
 
     def release(self):
-        self.client.eval(QUEUE_QUIT.variants[1][1], 3, *self.keys, "quit", "rival")
+        self.client.eval(QUEUE_QUIT.variants[1][1], 3, *self.keys, "quit", "contender")
 
     def is_alone(self):
         """Return whether no other client holds the key or has a queue entry."""
         holder = self.client.get(self.hot_lock.name)
-        return {holder, *self.client.zrange(self.keys[1], 0, -1)} <= {None, b"rival"}
+        return {holder, *self.client.zrange(self.keys[1], 0, -1)} <= {None, b"contender"}
 
 
 @pytest.mark.parametrize("engine_kind", ["native"])

@@ -45,7 +45,7 @@ def defaults(function):
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_the_native_steps_fulfil_the_protocol(valkey, method):
+def test_cython_steps_match_the_protocol_defaults(valkey, method):
     native = redbolt.Lock(valkey.url, "name")._lock_steps
 
     assert native is not python_steps

@@ -19,8 +19,8 @@ class Contender:
 
     def __init__(self, server, name, engine=None):
         self.server, self.name, self.keys = server, name, keys_of_queue(name.encode())
-        raw(server, "SET", name, "rival", "PX", 60_000)
-        raw(server, "ZADD", self.keys[0], 1, "rival")
+        raw(server, "SET", name, "contender", "PX", 60_000)
+        raw(server, "ZADD", self.keys[0], 1, "contender")
         redbolt.Lock(server.url, name, engine=engine)._wait_queue.note_contention(now_ns())
 
     def release_when_waited_for(self):
@@ -31,7 +31,7 @@ class Contender:
                 ),
                 20,
             )
-            raw(self.server, "EVAL", QUEUE_QUIT.variants[1][1], 3, self.name, *self.keys, "quit", "rival")
+            raw(self.server, "EVAL", QUEUE_QUIT.variants[1][1], 3, self.name, *self.keys, "quit", "contender")
 
         return InBackground(release)
 
@@ -126,4 +126,4 @@ def test_wait_for_a_hot_lock_times_out_and_leaves_the_queue(valkey, contender):
             block(redbolt.Lock(valkey.url, contender.name, blocking_timeout=0.05)),
         ):
             raise AssertionError("the block does not begin")
-    eventually(lambda: raw(valkey, "ZRANGE", contender.keys[0], 0, -1) == [b"rival"])
+    eventually(lambda: raw(valkey, "ZRANGE", contender.keys[0], 0, -1) == [b"contender"])

@@ -274,7 +274,7 @@ class CancelCase:
         """Check that nothing is left on the servers, in the queues and in the loop."""
         for name in self.foreign_locks:
             assert not self._servers_not_taken(name), (
-                f"{name!r} was taken from the stranger: {self.read_values(name)}"
+                f"{name!r} was taken from the other client: {self.read_values(name)}"
             )
         loop = event_loop.current()
         assert not loop._sleepers
@@ -333,12 +333,12 @@ class _Bystanders:
     NAMES = ("beside, taken", "beside, held")
 
     def __init__(self, case: CancelCase) -> None:
-        self._cell = case
+        self._case = case
         self._is_stopped = False
         self._tasks: list[Task[int]] = []
 
     async def __aenter__(self) -> Self:
-        assert not self._cell.take(self.NAMES[0])
+        assert not self._case.take(self.NAMES[0])
         self._tasks = [asyncio.create_task(each()) for each in (self._query_locks, self._cycle_lock)]
         return self
 
@@ -353,7 +353,7 @@ class _Bystanders:
                 asyncio.get_running_loop().call_exception_handler({"exception": problem})
 
     async def _query_locks(self) -> int:
-        case = self._cell
+        case = self._case
         taken, free, count = case.lock(self.NAMES[0]), case.lock("beside, free"), 0
         locker = case.locker()
         while not self._is_stopped:
@@ -366,7 +366,7 @@ class _Bystanders:
         return count
 
     async def _cycle_lock(self) -> int:
-        case = self._cell
+        case = self._case
         lock, count = case.lock(self.NAMES[1], timeout=20), 0
         while not self._is_stopped:
             assert await lock.acquire(blocking=False) is True

@@ -70,7 +70,7 @@ def hot_lock(front, url, engine_kind, **options):
 
 def start_pipelined_acquire(front, lock):
     waiter = start_next_waiter(front, lock.acquire)
-    eventually(front.blocked, what="the attempt waits at the door")
+    eventually(front.blocked, what="the attempt blocks on a wake-up key")
     return waiter
 
 
@@ -313,7 +313,7 @@ def test_contended_sale_takes_three_round_trips_or_one_as_a_transaction(
                 front.release("successor")
                 assert entered["first"].wait(20)
                 if is_warm:
-                    eventually(front.blocked, what="the second one waits at the door")
+                    eventually(front.blocked, what="the second one blocks on a wake-up key")
 
                 with network.counting() as count:
                     may_sell["first"].set()

@@ -119,7 +119,7 @@ def test_expired_queue_entries_are_skipped(contenders, notifications_only, dead)
     contenders.assert_served_in_order(waiter)
 
 
-def test_dead_first_waiter_of_an_earlier_release_is_skipped(contenders):
+def test_dead_first_waiter_of_an_older_version_is_skipped(contenders):
     """A waiter of an older redbolt version has only a ticket, and no queue entry that could expire."""
     holder = contenders.new().acquire().wait_until_held()
     contenders.ask("ZADD", TICKETS, 1, "dead")
