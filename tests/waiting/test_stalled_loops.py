@@ -42,7 +42,7 @@ def tasks_of_a_blocked_loop(lock, background):
     with closing(LoopThread()) as loop:
         tasks = background.submit(loop.do, use_in_tasks())
         eventually(lambda: len(lock._wait_queue.waiters) == 3)
-        loop.call_in_loop(block)
+        loop.soon(block)
         try:
             assert is_blocked.wait(TIMEOUT)
             yield

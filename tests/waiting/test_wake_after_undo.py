@@ -153,7 +153,7 @@ def test_other_waiters_acquire_if_a_thread_is_interrupted_at_its_grant(
                 raise KeyboardInterrupt
             terms.granted(votes)
 
-        begin(wait_loop, engine, queue, waiter, terms._replace(granted=interrupt))
+        begin(wait_loop, engine, queue, waiter, terms._replace(on_grant=interrupt))
 
     monkeypatch.setattr(WaitLoop, "__init__", begin_interrupted)
 
