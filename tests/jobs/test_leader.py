@@ -300,7 +300,6 @@ def test_non_callable_on_change_raises_type_error(valkey: LocalNode) -> None:
     for module in (redbolt, redbolt.asyncio):
         with pytest.raises(TypeError, match="on_change must be callable"):
             module.leader(valkey.url, "worker", "me")  # type: ignore[arg-type]
-    assert asyncio
 
 
 @pytest.mark.slow

@@ -172,5 +172,5 @@ def test_server_state_error_is_retried_once_on_new_connection(
             time.sleep(0.11)  # wait out the minimum interval between connection attempts
             votes = attempt(engine)
             assert node_votes(votes) == expected[1:]
-            assert causes(votes) == [""] if expected[1] == YES else [text]
+            assert causes(votes) == ([""] if expected[1] == YES else [text])
             assert len(node.peers) == 2

@@ -45,7 +45,7 @@ def test_slow_node_misses_only_one_write_after_script_flush(engine_of, valkeys, 
 
         raw(slow, "CONFIG", "RESETSTAT")
         await write(sender, b"fourth", 3)
-        assert b"cmdstat_eval:" not in raw(slow, "INFO", "commandstats")
+        assert "cmdstat_eval" not in raw(slow, "INFO", "commandstats")
 
     if hands_off:
         for server in servers:
