@@ -3,6 +3,7 @@
     python -m tests.long.release [--pythons 3.12 3.14] [--no-tests] [--containers]
 
 It checks what is committed. The sdist, the native wheels for this machine and the pure one stay in ``dist``.
+If pyproject.toml has no repository URL, they get a stand-in, and cannot be uploaded.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.long.release.pypi_page import check_pypi_pages
+from tests.long.release.pypi_readme import commit_stand_in, repository_url
 from tests.long.release.tools import ROOT, ReleaseCheckError, make_parser, run, step
 from tests.long.release.wheels import DIST
 from tests.long.release.workflow_dry_run import WorkflowDryRun, jobs_of
@@ -50,6 +53,15 @@ def without_containers(job: dict) -> dict:
     return job | {"steps": [*preparation, listing]}
 
 
+def clone_with_url(clone: Path) -> str:
+    """Clone the repository, and add the stand-in URL unless the owner has filled in the real one."""
+    run("git", "clone", "--quiet", ROOT, clone)
+    if url := repository_url(clone):
+        return url
+    commit_stand_in(clone)
+    return "not filled in, so a stand-in is used"
+
+
 def main() -> int:
     parser = make_parser("release-check", __doc__)
     parser.add_argument("--containers", action="store_true", help="let cibuildwheel build; needs Docker")
@@ -64,10 +76,14 @@ def main() -> int:
         wheels = jobs["wheels"] if arguments.containers else without_containers(jobs["wheels"])
         shutil.rmtree(DIST, ignore_errors=True)
         with tempfile.TemporaryDirectory() as folder:
-            dry_run = WorkflowDryRun(ROOT, Path(folder), ARGS=" ".join(options))
+            repository = Path(folder, "repository")
+            step("repository URL", clone_with_url, repository)
+
+            dry_run = WorkflowDryRun(repository, Path(folder), ARGS=" ".join(options))
             workspace = dry_run.run_job("sdist", jobs["sdist"])
             shutil.copytree(workspace / "dist", DIST)
             dry_run.run_job("wheels", wheels)
+            step("files to upload", check_pypi_pages, list(dry_run.artifacts.glob("*/*")), repository)
     except ReleaseCheckError as failure:
         print(f"FAILED\n{failure}")
         return 1

@@ -12,6 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.long.release.pypi_page import check_pypi_pages
 from tests.long.release.tools import (
     PYPROJECT,
     ROOT,
@@ -130,6 +131,7 @@ def main() -> int:
             step(f"CPython {version}", check_native, python, sdist, tests)
         python = next(reversed(interpreters.values()))
         step("other systems", check_pure, python, sdist, tests)
+        step("PyPI page", check_pypi_pages, [sdist, *DIST.glob("*.whl")], ROOT)
         step("choice of a wheel", check_wheel_selection, python)
         for installer in ("pip", "uv"):
             step(f"{installer} install git+...", check_git_install, python, installer)

@@ -12,18 +12,26 @@ import zipfile
 from pathlib import Path
 
 from redbolt.local import LocalNodes
+from tests.long.release.pypi_readme import PYPI_README, use_pypi_readme
 from tests.long.release.tools import PYPROJECT, ROOT, TOOLS, ReleaseCheckError, run, uv
+from tests.long.release.workflow_dry_run import TAG
 
 DIST = ROOT / "dist"
 NOT_SHIPPED = (".ci/", ".git")  # prefixes of paths that only the repository needs
-GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/")
+GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/", PYPI_README)
+
+
+def clone_for_release(folder: Path) -> None:
+    """Clone the repository, and add the README for PyPI. Every wheel inherits it from the sdist."""
+    run("git", "clone", "--quiet", ROOT, folder)
+    use_pypi_readme(folder, TAG)
 
 
 def build_sdist() -> Path:
     """Build the sdist from a clean clone, and check that its files match the committed files."""
     shutil.rmtree(DIST, ignore_errors=True)
     with tempfile.TemporaryDirectory() as folder:
-        run("git", "clone", "--quiet", ROOT, folder)
+        clone_for_release(Path(folder))
         run(sys.executable, "-m", "build", "--sdist", "--outdir", DIST, folder)
     [sdist] = DIST.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
@@ -99,7 +107,8 @@ def engine_of(python: Path, folder: Path) -> str:
 
 def readme_extras() -> str:
     """The extras in the README's install command, with their brackets."""
-    [extras] = re.findall(r'^pip install "\.(\[.*\])"', (ROOT / "README.md").read_text(), re.MULTILINE)
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    [extras] = re.findall(r'^pip install "(?:\.|redbolt)(\[.*\])"', readme, re.MULTILINE)
     return extras
 
 
