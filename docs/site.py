@@ -22,6 +22,7 @@ PAGES = {
 }
 """The files outside docs/, and their paths on the site."""
 EXAMPLE_ROW = re.compile(r"^\| \[(\w+)\.py\]\S+ \| (.*) \|$", re.MULTILINE)
+API_HEADING = re.compile(r"^## `([\w.]+)`\n\nRead the docstring .*$", re.MULTILINE)
 SOURCE_LINK = re.compile(r"\[([^]]+)\]\((?:\.\./)+((?:src|_core|tests)/[^)]+)\)")
 
 
@@ -61,8 +62,15 @@ def _source_link(link: re.Match[str]) -> str:
     return f"[{text}]({commit}/{path})"
 
 
+def _api_anchor(heading: re.Match[str]) -> str:
+    """The site shows the docstring under a generated heading, so keep only the anchor that GitHub uses."""
+    anchor = heading[1].replace(".", "").lower()
+    return f'<div id="{anchor}"></div>'
+
+
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Point links at the site's pages, and unescape the pipes that GitHub needs escaped in table cells."""
+    markdown = API_HEADING.sub(_api_anchor, markdown)
     markdown = SOURCE_LINK.sub(_source_link, markdown)
     markdown = re.sub(r"\]\(([^)#\s]+)", partial(_site_link, page.file.src_uri), markdown)
     return re.sub(r"`[^`\n]+`", lambda code: code[0].replace(r"\|", "|"), markdown)

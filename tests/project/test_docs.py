@@ -9,6 +9,7 @@ import pytest
 from tests.support.docs import ROOT, Runner, blocks
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+API_ENTRY = re.compile(r"^::: (redbolt(?:\.[A-Za-z]\w*)+)$", re.MULTILINE)  # public names only
 PYTHON_BLOCKS = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
 
 
@@ -47,6 +48,29 @@ def test_every_relative_link_has_an_existing_target(page):
         target = (ROOT / page).parent / name if name else ROOT / page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_a_link_to_the_api_reference_names_its_class_or_function(page):
+    path = ROOT / page
+    for text, file, anchor in re.findall(r"\[([^]]+)\]\(([./\w]*\bapi/[^)#]*)#?([^)]*)\)", path.read_text()):
+        if page.startswith("README") and file == "docs/api/index.md":
+            continue
+        entries = {slug(name): name for name in API_ENTRY.findall((path.parent / file).read_text())}
+        assert anchor in entries, f"[{text}]({file}) needs the anchor of a class or function"
+        name = entries[anchor].rpartition(".")[2]
+        assert re.search(rf"`[\w.]*\b{name}\b[\w.]*`", text), f"[{text}] does not name `{name}`"
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("docs/api/")])
+def test_each_api_entry_has_a_heading_and_links_to_the_file_with_its_docstring(page):
+    text = (ROOT / page).read_text()
+    for name in API_ENTRY.findall(text):
+        pointer = rf'Read the docstring in \S+\(\.\./\.\./(\S+)\), or with `help\("{name}"\)`\.'
+        entry = re.search(rf"^## `{name}`\n\n{pointer}\n\n::: {name}$", text, re.MULTILINE)
+        assert entry, f"{name} needs a heading and a link, like the other entries"
+        summary = pkgutil.resolve_name(name).__doc__.splitlines()[0]
+        assert summary in (ROOT / entry[1]).read_text(), name
 
 
 def test_the_chinese_readme_has_the_links_of_the_english_one():
