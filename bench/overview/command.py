@@ -122,7 +122,9 @@ def _steps_for_embedded_servers(overview: OverviewRun, nodes: LocalNodes, stack:
             pinned, overview.uncontended_redlock, urls, loopback, nodes[-1]
         ),
         "uncontended RedLock": partial(overview.redlock_with_rtt, delayed_urls, with_rtt),
-        **_contended_steps(overview, delayed_urls, with_rtt),
+        **_contended_lock_steps(overview, delayed_urls[0], with_rtt),
+        "lock sales with no added RTT": partial(overview.loopback_lock_sales, urls[0]),
+        **_other_sales_steps(overview, delayed_urls, with_rtt),
     }
 
 
@@ -133,7 +135,8 @@ def _steps_for_user_servers(overview: OverviewRun, urls: Sequence[str]) -> Steps
         "occasional lock": partial(overview.occasional_lock, urls[0], network),
         "nested blocks": partial(overview.nested_blocks, urls[0], network),
         "uncontended RedLock": partial(overview.uncontended_redlock, urls, "from --nodes"),
-        **_contended_steps(overview, urls, network),
+        **_contended_lock_steps(overview, urls[0], network),
+        **_other_sales_steps(overview, urls, network),
     }
     if len(urls) == 1:
         steps["uncontended RedLock"] = partial(Section, "A RedLock needs several URLs: not run")
@@ -141,10 +144,15 @@ def _steps_for_user_servers(overview: OverviewRun, urls: Sequence[str]) -> Steps
     return steps
 
 
-def _contended_steps(overview: OverviewRun, urls: Sequence[str], network: str) -> Steps:
+def _contended_lock_steps(overview: OverviewRun, url: str, network: str) -> Steps:
     return {
-        "wait for a contended lock": partial(overview.contended_lock, urls[0], network),
-        "sales under a lock": partial(overview.lock_sales, urls[0], network),
+        "wait for a contended lock": partial(overview.contended_lock, url, network),
+        "sales under a lock": partial(overview.lock_sales, url, network),
+    }
+
+
+def _other_sales_steps(overview: OverviewRun, urls: Sequence[str], network: str) -> Steps:
+    return {
         "sales under a RedLock": partial(overview.redlock_sales, urls, network),
         "sales without a lock": partial(overview.stock_sales, urls[0], network),
     }

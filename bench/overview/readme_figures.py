@@ -15,6 +15,7 @@ REMOTE_REDLOCK = "Uncontended RedLock on 5 servers, +0.5"
 LOOPBACK_LOCK, REMOTE_LOCK = "Uncontended lock, on loopback", "Uncontended lock, +0.5"
 CONTENDED = "Contended lock"
 LOCK_SALES = "Sales per second under a lock"
+LOOPBACK_SALES = "Sales per second on loopback"
 REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
 TUNED = "redis-py, sleep=0.005"
@@ -41,8 +42,9 @@ PANELS = (
     Panel(LOOPBACK_LOCK, "The same on loopback", "Time to acquire and release"),
     Panel("Workers that", "One lock every 3 seconds, +0.5 ms RTT", "Time to acquire and release"),
     Panel("ReentrantLock", "ReentrantLock, +0.5 ms RTT", "Time for ten nested blocks"),
-    Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
     Panel(LOCK_SALES, "Sales under a lock, +0.5 ms RTT", "Per second, 16 processes; longer is better"),
+    Panel(LOOPBACK_SALES, "The same on loopback", "Per second, 16 processes; longer is better"),
+    Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
     Panel(REDLOCK_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
     Panel(STOCK_SALES, "Sales without a lock, +0.5 ms RTT", "Per second, 16 processes; both use order ids"),
 )
@@ -62,13 +64,14 @@ def with_figures(readme: str, results: Results) -> str:
         _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock"),
         _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock"),
         _contended_cells(results),
-        _sales_cells(results, LOCK_SALES, "redis-py", "Lock"),
-        _sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock"),
+        _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", "Lock"),
+        _lock_sales_cells(results, LOCK_SALES, "redis-py", "Lock"),
+        _lock_sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock"),
         _sales_cells(results, STOCK_SALES, "Lua script", "Stock.take"),
     ]
 
     loopback, remote = _round_trip(results, LOOPBACK_LOCK), _round_trip(results, REMOTE_LOCK)
-    round_trips = [remote, loopback, *[remote] * 5]
+    round_trips = [remote, loopback, remote, remote, loopback, remote, remote, remote]
 
     new = ""
     for row, round_trip, cells in zip(old.splitlines(), round_trips, figures, strict=True):
@@ -111,6 +114,14 @@ def _sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[st
     # In a trial run, the slices can be too short for the peer to sell anything.
     gain = _format_speedups(rates[ours] / rates[peer]) if rates[peer] else "n/a"
     return f"{peer}: {rates[peer]:,.0f}", f"{rates[ours]:,.0f}", gain
+
+
+def _lock_sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
+    """Return the cells of a sales row, with each lock's fairness in parentheses."""
+    rows = section(results, title)["rows"]
+    fairness = {row["name"]: row["text"].partition("; ")[2].removesuffix(" fair") for row in rows}
+    peer_sales, our_sales, gain = _sales_cells(results, title, peer, ours)
+    return f"{peer_sales} ({fairness[peer]})", f"{our_sales} ({fairness[ours]})", gain
 
 
 def panels(results: Results) -> list[dict[str, Any]]:

@@ -1,6 +1,7 @@
 """Fake results of ``python -m bench.manual``.
 
-The overview is a real run, recorded on a busy machine. The other parts have made-up figures.
+The overview is a real run, recorded on a busy machine. Its sales on loopback and the other parts have
+made-up figures.
 """
 
 import json
@@ -36,7 +37,13 @@ ROWS = {
 
 
 def overview():
-    return json.loads((RECORDED / "overview.json").read_text(encoding="utf-8"))
+    results = json.loads((RECORDED / "overview.json").read_text(encoding="utf-8"))
+    rows = [
+        {"name": "redis-py", "kind": "peer", "value": 3000, "text": "3,000; 0% fair"},
+        {"name": "Lock", "kind": "ours", "value": 2000, "text": "2,000; 99% fair"},
+    ]
+    results["sections"].append({"title": "Sales per second on loopback, under a lock", "rows": rows})
+    return results
 
 
 def row(name, peer):

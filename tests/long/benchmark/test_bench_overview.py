@@ -7,6 +7,7 @@ import sys
 import pytest
 
 from bench.manual import ROOT
+from bench.overview import readme_figures
 from tests.long.benchmark.helpers import bench
 from tests.support.clients import raw
 from tests.support.ports import free_port
@@ -22,10 +23,10 @@ occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list(
 """
 
 
-def test_overview_fits_in_60_lines_of_100_columns():
+def test_overview_fits_in_66_lines_of_100_columns():
     lines = bench(SHORT_RUN).stdout.splitlines()
 
-    assert 25 < len(lines) <= 60
+    assert 25 < len(lines) <= 66
     assert max(map(len, lines)) <= 100
     assert all(network in "".join(lines) for network in ("on loopback", "+0.5 ms RTT"))
     for title, names in {
@@ -43,6 +44,21 @@ def test_nested_blocks_report_22_round_trips_by_default_and_2_unconfirmed():
     round_trips = {row["name"]: row["text"].partition("; ")[2] for row in section["rows"]}
     assert round_trips == {"default": "22 trips", "confirm_reentry=False": "2 trips"}
     assert [bool(row["verdict"]) for row in section["rows"]] == [False, True]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("pattern", "section_id", "title"),
+    [
+        ("under.a.lock", "sales-under-a-lock", readme_figures.LOCK_SALES),
+        ("no.added.RTT", "lock-sales-with-no-added-rtt", readme_figures.LOOPBACK_SALES),
+    ],
+)
+def test_each_lock_sales_section_has_its_own_name_id_and_title(pattern, section_id, title):
+    [section] = json.loads(bench(f"{SHORT_RUN} --rows {pattern} --json -").stdout)["sections"]
+
+    assert section["id"] == section_id
+    assert section["title"].startswith(title)
 
 
 def test_progress_names_each_section_when_stderr_is_a_pipe():
