@@ -6,6 +6,8 @@ import sys
 from collections.abc import Sequence
 from importlib.util import find_spec
 
+from bench.arguments import COMMANDS_WITH_OWN_OPTIONS, parse_arguments
+
 REQUIREMENTS = {
     "redbolt": ".",
     # redis-py is slower without hiredis, which would bias the comparison in redbolt's favour.
@@ -20,6 +22,9 @@ REQUIREMENTS = {
 def main(argv: Sequence[str]) -> int:
     missing = [module for module in REQUIREMENTS if find_spec(module) is None]
     if missing:
+        if argv and argv[0] not in COMMANDS_WITH_OWN_OPTIONS:
+            parse_arguments(argv)  # exits after printing the help or a usage error
+
         requirements = " ".join(REQUIREMENTS[module] for module in missing)
         print(
             f"bench: cannot import {', '.join(missing)}.\n"

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness import environments
+from bench.harness.interrupts import sigint_blocked
 from bench.harness.report import draw
 from bench.overview import readme_figures
 from bench.switch.client_types import MIGRATION_PATHS
@@ -92,7 +93,12 @@ def measure(name: str, trial: bool) -> None:
     options = f"{RUNS[name]} {brief if trial else ''} --json {name}.part".split()
     arguments = [str(FOLDER / option) if option.endswith((".svg", ".part")) else option for option in options]
     with (FOLDER / f"{name}.txt").open("w") as report:
-        subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report, check=True)
+        process = subprocess.Popen([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report)
+    with sigint_blocked():  # the benchmark gets Ctrl-C too, and needs time to stop its helpers
+        status = process.wait()
+    if status:
+        raise subprocess.CalledProcessError(status, process.args)
+
     # Rename last, so that --resume repeats a failed run.
     (FOLDER / f"{name}.part").rename(FOLDER / f"{name}.json")
 
@@ -276,9 +282,10 @@ def describe_run() -> str:
     """Return when and where the figures were measured."""
     head = read("overview")["head"]
     build = "an optimised build" if is_optimised() else "not an optimised build"
+    machine = head["machine"].rpartition(",")[0]  # drop the kernel version
     server = head["servers"].partition(";")[0]
     clients = ", ".join(head["peers"].split(", ")[:2])
-    return f"on {head['date'][:10]}: {head['machine']}; {head['python']}, {build}; {server}; {clients}."
+    return f"on {head['date'][:10]}: {machine}; {head['python']}, {build}; {server}; {clients}."
 
 
 def method_paragraph(old: str, only_overview: bool) -> str:
@@ -344,4 +351,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit(130)

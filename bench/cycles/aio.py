@@ -17,6 +17,7 @@ from typing import Any
 
 from redis.utils import HIREDIS_AVAILABLE
 
+from bench.arguments import ASYNCIO_GROUPS
 from bench.baselines.baseline import Baseline
 from bench.cycles.scenarios import THREADS, Result, Scenario, Setup, at_least, at_most, ratio_to_baseline
 from bench.harness import environments
@@ -25,11 +26,10 @@ from bench.harness.runner import Slice, latency_percentiles, rate, ratios, summa
 from bench.peers import RedboltRow, ThreadedRow, Worker
 from bench.stock.run import RowSpec, RunConfig, measure
 
-__all__ = ["GROUPS", "NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
+__all__ = ["NOTE", "Cycles", "ManyTasks", "Stock", "scenarios"]
 
 ROOT = Path(__file__).parents[2]
 LOOPS = ("asyncio", "uvloop")
-GROUPS = ("cycles", "tasks", "stock")
 PEERS: Mapping[str, str] = {
     "redlock-ng": "redlock-ng async",
     "aioredlock": "aioredlock",
@@ -253,7 +253,7 @@ def as_result(row: Mapping[str, Any]) -> Result:
 
 def scenarios(setup: Setup, groups: Sequence[str], quick: bool) -> Iterator[Callable[[], Scenario]]:
     """Yield a factory for each scenario in ``groups``, or for all scenarios if ``groups`` is empty."""
-    groups = groups or GROUPS
+    groups = groups or ASYNCIO_GROUPS
     server_sets = [setup.urls[:1], *([setup.urls] if len(setup.urls) > 1 else [])]
     if "cycles" in groups:
         yield from (partial(Cycles, setup, urls) for urls in server_sets)

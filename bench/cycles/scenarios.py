@@ -17,6 +17,7 @@ from redis.utils import HIREDIS_AVAILABLE
 
 from bench.baselines.baseline import Baseline, ReentrantBaseline
 from bench.harness.environments import Unavailable
+from bench.harness.interrupts import sigint_blocked
 from bench.harness.names import section_id
 from bench.harness.runner import (
     Plan,
@@ -410,7 +411,8 @@ class ImportTime(Scenario):
         for number in range(-1, self.repetitions):
             for module in sorted(took_ns, reverse=number % 2 == 0):
                 command = [sys.executable, "-c", self.code.format(module)]
-                out = subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=60, env=env).stdout
+                with sigint_blocked():
+                    out = subprocess.check_output(command, timeout=60, env=env)
                 if number >= 0:
                     took_ns[module].append(int(out))
                 step()

@@ -22,13 +22,14 @@ from dataclasses import replace
 from statistics import median
 from typing import Any
 
+from bench.arguments import PINNING_MODES, json_file
 from bench.baselines.baseline import build
 from bench.baselines.handoff_baseline import NOTIFICATION_METHODS, SOURCE
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
 from bench.handoff.contender_pair import CONTENDERS_BY_MODE, ContenderPair, WorkerProgram
-from bench.harness.cpu_pinning import PINNING_MODES, CpuPinning, can_pin
+from bench.harness.cpu_pinning import CpuPinning, can_pin
 from bench.harness.environments import Unavailable
-from bench.harness.report import Progress, json_file, publish, report_header
+from bench.harness.report import Progress, publish, report_header
 from bench.harness.runner import Plan, Slice, latency_percentiles, ratios, summary
 from bench.peers import CONTENTION_PEERS, ContentionPeer
 from redbolt.local import LocalNodes

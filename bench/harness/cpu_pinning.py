@@ -13,9 +13,7 @@ from contextlib import suppress
 
 import redis
 
-__all__ = ["PINNING_MODES", "CpuPinning", "can_pin"]
-
-PINNING_MODES = ("best", "apart", "together", "free")
+__all__ = ["CpuPinning", "can_pin"]
 
 
 def can_pin() -> bool:

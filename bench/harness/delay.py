@@ -15,6 +15,8 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 
+from bench.harness.interrupts import sigint_blocked
+
 
 def forward(source: socket.socket, target: socket.socket, seconds: float) -> None:
     """Forward data from ``source`` to ``target``, delaying each chunk by ``seconds``."""
@@ -42,9 +44,11 @@ def serve(listener: socket.socket, port: int, seconds: float) -> None:
 def start_delay_proxy(stack: ExitStack, seconds: float, ports: Sequence[str]) -> list[str]:
     """Start a delaying proxy in front of these server ports, and return the proxy URLs."""
     argv = [sys.executable, "-m", "bench.harness.delay", str(seconds), *ports]
-    process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    stack.callback(process.wait)
-    stack.callback(process.communicate)
+    with sigint_blocked():
+        process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        stack.callback(process.wait)
+        stack.callback(process.communicate)
+
     assert process.stdout is not None
     return [f"redis://127.0.0.1:{int(process.stdout.readline())}" for _ in ports]
 

@@ -6,13 +6,15 @@ import ctypes
 import gc
 import itertools
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.harness import environments
+from bench.harness.interrupts import sigint_blocked
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
 from bench.instructions.contenders import ROOT, contending
@@ -51,14 +53,21 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
             for row in rows
         }
 
-    with LocalNodes(SERVERS, start_timeout=120) as nodes:
+    with LocalNodes(SERVERS, start_timeout=120) as nodes, ExitStack() as stack:
         urls = ",".join(node.url for node in nodes)
         command = [*valgrind, *program, urls, *(row.name for row in rows)]
-        with subprocess.Popen(command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL) as process:
-            try:
-                yield result
-            finally:
-                process.kill()
+        with sigint_blocked():
+            process = subprocess.Popen(
+                command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL, process_group=0
+            )
+            stack.callback(_kill_with_contenders, process)
+        yield result
+
+
+def _kill_with_contenders(client: subprocess.Popen[bytes]) -> None:
+    if client.poll() is None:
+        os.killpg(client.pid, signal.SIGKILL)
+        client.wait()
 
 
 def _environment() -> dict[str, str]:

@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from bench.arguments import json_file
 from bench.harness import environments
-from bench.harness.report import json_file
 from bench.instructions import callgrind, client, report, server, shares
 from bench.instructions.callgrind import Batch
 from bench.instructions.rows import CLIENT, ROWS, SERVER, Row, with_peers

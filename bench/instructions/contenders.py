@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from bench.harness.environments import Unavailable
+from bench.harness.interrupts import sigint_blocked
 from bench.instructions.rows import ROWS, SOLD_KEY, Row, Shop
 
 ROOT = Path(__file__).parents[2]
@@ -24,16 +25,22 @@ def contending(row: Row, url: str) -> Iterator[None]:
     """Run the row's contenders, if it has any. Each has held the lock once before the block begins."""
     command = [sys.executable, "-m", __spec__.name, row.name, url]
     with ExitStack() as stack:
-        contenders = [
-            stack.enter_context(
-                subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            )
-            for _ in range(CONTENDERS if row.contended else 0)
-        ]
-        for contender in contenders:
-            contender.stdout.readline()
+        contenders = []
+        try:
+            for _ in range(CONTENDERS if row.contended else 0):
+                with sigint_blocked():
+                    process = subprocess.Popen(
+                        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+                    )
+                    contenders.append(stack.enter_context(process))
+            for contender in contenders:
+                contender.stdout.readline()
 
-        yield
+            yield
+        except KeyboardInterrupt:
+            for contender in contenders:
+                contender.kill()  # it may be waiting for a lock that the interrupted call still holds
+            raise
 
         if any(contender.poll() is not None for contender in contenders):
             raise Unavailable(f"a contender process for the row {row.name!r} exited unexpectedly")

@@ -20,10 +20,11 @@ from statistics import median
 from typing import Any
 
 import redbolt
+from bench.arguments import PINNING_MODES, json_file
 from bench.cycles.scenarios import Result, Scenario, Setup, at_most
-from bench.harness.cpu_pinning import PINNING_MODES, CpuPinning, can_pin
+from bench.harness.cpu_pinning import CpuPinning, can_pin
 from bench.harness.environments import Unavailable
-from bench.harness.report import Progress, json_file, publish, report_header
+from bench.harness.report import Progress, publish, report_header
 from bench.harness.runner import Plan, Slice, cycles, latency_percentiles, ratios, summary
 from bench.peers import CONTENTION_PEERS
 from bench.renew.leases import DEFAULT_WORKLOAD, Leases, Workload

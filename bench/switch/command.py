@@ -13,9 +13,10 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
+from bench.arguments import json_file
 from bench.harness.cpu_pinning import CpuPinning, can_pin
 from bench.harness.delay import start_delay_proxy
-from bench.harness.report import Progress, json_file
+from bench.harness.report import Progress
 from bench.harness.runner import Plan
 from bench.switch import client_types, contended, unconfirmed_release
 from redbolt.local import LocalNodes

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
+from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from bench.harness.interrupts import sigint_blocked
 from bench.workers.shop import LUA, Sale, Shop
 
 __all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start"]
@@ -30,7 +31,6 @@ CallWorkers = Callable[[methodcaller, float], list[Any]]
 
 def _serve_requests(shop: object, pipe: Connection) -> None:
     """Answer each request with its result, or with the text of its error."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates its workers
     for request in iter(pipe.recv, None):
         try:
             reply = request(shop)
@@ -43,15 +43,17 @@ def start(stack: ExitStack, shops: Sequence[object]) -> CallWorkers:
     """Start a worker process for each shop. Closing ``stack`` stops them."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([Shop.__module__])
+    resource_tracker.ensure_running()  # starting it unblocks SIGINT, so do that before the fork server starts
+
     pipes = []
     for shop in shops:
         parent_end, child_end = context.Pipe()
         pipes.append(stack.enter_context(parent_end))
-        with child_end:
+        with child_end, sigint_blocked():
             worker = context.Process(target=_serve_requests, args=(shop, child_end), daemon=True)
             worker.start()
-        stack.callback(worker.join)
-        stack.callback(worker.kill)
+            stack.callback(worker.join)
+            stack.callback(worker.kill)
 
     def call_workers(request: methodcaller, deadline: float) -> list[Any]:
         for pipe in pipes:
@@ -82,7 +84,7 @@ def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
 
 def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
     """Run gunicorn sync workers until ``stack`` closes. Two HTTP clients per worker keep them busy."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", 0)) as listener, sigint_blocked():
         address, fd = listener.getsockname(), listener.fileno()
         options = f"--bind=fd://{fd}", f"--workers={count}", "--preload", "--log-level=error"
         argv = [
@@ -93,8 +95,9 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
             "--no-control-socket",
             f"{Shop.__module__}:{shop!r}",
         ]
-        server = stack.enter_context(subprocess.Popen(argv, pass_fds=[fd], cwd=Path(__file__).parents[2]))
-    stack.callback(server.terminate)
+        server = subprocess.Popen(argv, pass_fds=[fd], cwd=Path(__file__).parents[2])
+        stack.callback(server.wait)
+        stack.callback(server.terminate)
 
     async def buy(row: str) -> Sale:
         reader, writer = await asyncio.open_connection(*address)

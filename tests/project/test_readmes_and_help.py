@@ -46,7 +46,7 @@ def test_both_readmes_have_the_same_programs():
 def test_both_readmes_have_the_same_figures():
     english, chinese = (re.findall(r"(?m)\| (?:red[\w-]+|Lua script): .*", read(page)) for page in READMES)
 
-    assert len(english) == 7
+    assert len(english) == 8
     assert english == chinese
 
 
@@ -65,8 +65,15 @@ def test_benchmark_without_its_dependencies_prints_the_install_command():
     assert "Traceback" not in result.stderr
 
 
+def test_benchmark_without_its_dependencies_prints_its_help():
+    result = run_python("-E", "-S", "-m", "bench", "--help")
+
+    assert (result.returncode, result.stderr) == (0, "")
+    assert "--nodes URL" in result.stdout
+
+
 def test_the_benchmark_names_only_the_package_that_is_missing():
-    result = run_python("-c", BENCH_WITHOUT_MODULE, "--help", "redlock")
+    result = run_python("-c", BENCH_WITHOUT_MODULE, "--quick", "redlock")
 
     assert result.returncode == 1
     assert "Run `pip install redlock-py`" in result.stderr

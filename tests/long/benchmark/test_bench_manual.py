@@ -54,8 +54,9 @@ def test_readme_speed_table_is_filled_with_the_measured_figures(page, rewritten_
         ["redis-py: 89 µs", "23 µs", "3.9x"],
         ["redis-py: 1,625 µs", "1,395 µs", "1.2x"],
         ["redis-py: 822 ms<br>`sleep=0.005`: 67 ms", "103 ms", "8.0x<br>0.7x"],
-        ["redis-py: 289", "289", "1.0x"],
-        ["redlock-py: 49", "118", "2.4x"],
+        ["redis-py: 3,000 (0%)", "2,000 (99%)", "0.7x"],
+        ["redis-py: 289 (0%)", "289 (94%)", "1.0x"],
+        ["redlock-py: 49 (0%)", "118 (91%)", "2.4x"],
         ["Lua script: 2,877", "4,514", "1.6x"],
     ]
 
@@ -81,7 +82,7 @@ def test_method_section_states_the_date_machine_and_build_of_the_run(
 
     origin = " ".join(manual.METHOD_PARAGRAPH.search(read(folder, manual.PERFORMANCE))[0].split())
     assert origin.startswith("All figures on this page and in the README were measured on 2026-12-31: Intel")
-    assert f"CPython 3.11.2, {build} optimised build; valkey 9.1.2" in origin
+    assert f"2 cores; CPython 3.11.2, {build} optimised build; valkey 9.1.2" in origin
 
 
 def test_overview_only_run_keeps_the_other_tables_and_their_date(rewritten_folder, monkeypatch):
@@ -151,12 +152,13 @@ def test_plot_labels_redbolt_bars_and_omits_unmeasured_rows():
     results = overview()
     readme_figures.section(results, readme_figures.LOCK_SALES)["rows"][1]["value"] = None
 
-    quorum, *_, sales, _, stock = (
+    quorum, *_, sales, loopback_sales, _, _, stock = (
         [bar["label"] for bar in panel["rows"]] for panel in readme_figures.panels(results)
     )
 
     assert quorum == ["redlock-py", "redbolt RedLock"]
     assert sales == ["redis-py", "redbolt Lock", "redbolt transaction"]
+    assert loopback_sales == ["redis-py", "redbolt Lock"]
     assert stock == ["Lua script", "redbolt Stock.take"]
 
 
