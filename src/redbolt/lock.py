@@ -76,8 +76,9 @@ class Lock(SyncLock):
             the turn's first 16 ms; a value above 16 removes that limit.
         local_queue: True (the default): waiters in this process share a queue, and only the first waiter
             contacts the servers. False: each waiter retries independently, and hand-offs are disabled.
-        waiting: ``"queue"``, ``"tracking"``, ``"channel"`` or ``"polling"`` forces a waiting mechanism. None
-            (the default): the first of these that the server supports. See the `waiting` property.
+        waiting: ``"queue"``, ``"tracking"`` or ``"polling"`` forces a waiting mechanism. None (the default):
+            the first of these that the server supports. Lock types that publish their releases, such as
+            `ReentrantLock`, also accept ``"channel"``. See the `waiting` property.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
             Renewal stops when the lock is released, the lock object is garbage collected, the holding thread
             ends (if ``thread_local``), or the process exits.
