@@ -146,14 +146,14 @@ def test_other_waiters_acquire_if_a_thread_is_interrupted_at_its_grant(
 ) -> None:
     begin, victims = WaitLoop.__init__, []
 
-    def begin_interrupted(wait_loop, engine, queue, waiter, terms):
+    def begin_interrupted(wait_loop, engine, queue, waiter, wait_options):
         def interrupt(votes):
             if threading.current_thread() in victims:
                 victims.clear()
                 raise KeyboardInterrupt
-            terms.granted(votes)
+            wait_options.on_grant(votes)
 
-        begin(wait_loop, engine, queue, waiter, terms._replace(on_grant=interrupt))
+        begin(wait_loop, engine, queue, waiter, wait_options._replace(on_grant=interrupt))
 
     monkeypatch.setattr(WaitLoop, "__init__", begin_interrupted)
 
