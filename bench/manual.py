@@ -6,6 +6,7 @@ import argparse
 import json
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -16,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness import environments
-from bench.harness.interrupts import sigint_blocked
 from bench.harness.report import draw
 from bench.overview import readme_figures
 from bench.switch.client_types import MIGRATION_PATHS
@@ -87,6 +87,15 @@ Rows = Mapping[str, Mapping[str, Any]]
 Cells = Sequence[str]
 
 
+def stop(benchmark: subprocess.Popen[bytes]) -> None:
+    """Let a benchmark stop its helpers after Ctrl-C. Forward the signal if only this process received it."""
+    try:
+        benchmark.wait(timeout=10)
+    except subprocess.TimeoutExpired:
+        benchmark.send_signal(signal.SIGINT)
+        benchmark.wait()
+
+
 def measure(name: str, trial: bool) -> None:
     """Run one benchmark. Its figures, report and plot go to `FOLDER`."""
     brief = TRIAL_OPTIONS.get(name, "--passes 1 --seconds 0.05")
@@ -94,8 +103,11 @@ def measure(name: str, trial: bool) -> None:
     arguments = [str(FOLDER / option) if option.endswith((".svg", ".part")) else option for option in options]
     with (FOLDER / f"{name}.txt").open("w") as report:
         process = subprocess.Popen([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report)
-    with sigint_blocked():  # the benchmark gets Ctrl-C too, and needs time to stop its helpers
+    try:
         status = process.wait()
+    except KeyboardInterrupt:
+        stop(process)
+        raise
     if status:
         raise subprocess.CalledProcessError(status, process.args)
 

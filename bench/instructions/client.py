@@ -6,7 +6,6 @@ import ctypes
 import gc
 import itertools
 import os
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -57,17 +56,10 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
         urls = ",".join(node.url for node in nodes)
         command = [*valgrind, *program, urls, *(row.name for row in rows)]
         with sigint_blocked():
-            process = subprocess.Popen(
-                command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL, process_group=0
-            )
-            stack.callback(_kill_with_contenders, process)
+            process = subprocess.Popen(command, cwd=ROOT, env=_environment(), stdin=subprocess.DEVNULL)
+            stack.callback(process.wait)
+            stack.callback(process.kill)
         yield result
-
-
-def _kill_with_contenders(client: subprocess.Popen[bytes]) -> None:
-    if client.poll() is None:
-        os.killpg(client.pid, signal.SIGKILL)
-        client.wait()
 
 
 def _environment() -> dict[str, str]:

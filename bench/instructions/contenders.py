@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import select
+import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,24 +27,19 @@ def contending(row: Row, url: str) -> Iterator[None]:
     command = [sys.executable, "-m", __spec__.name, row.name, url]
     with ExitStack() as stack:
         contenders = []
-        try:
-            for _ in range(CONTENDERS if row.contended else 0):
-                with sigint_blocked():
-                    process = subprocess.Popen(
-                        command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-                    )
-                    contenders.append(stack.enter_context(process))
-            for contender in contenders:
-                contender.stdout.readline()
+        for _ in range(CONTENDERS if row.contended else 0):
+            with sigint_blocked():
+                process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                contenders.append(stack.enter_context(process))
+        for contender in contenders:
+            contender.stdout.readline()
 
-            yield
-        except KeyboardInterrupt:
-            for contender in contenders:
-                contender.kill()  # it may be waiting for a lock that the interrupted call still holds
-            raise
+        yield
 
         if any(contender.poll() is not None for contender in contenders):
             raise Unavailable(f"a contender process for the row {row.name!r} exited unexpectedly")
+        for contender in contenders:
+            contender.stdin.write(b"\n")  # the request to stop
 
 
 def hold_once(row: Row, shop: Shop) -> None:
@@ -53,15 +49,26 @@ def hold_once(row: Row, shop: Shop) -> None:
         shop.client.set(SOLD_KEY, sold + 1)
 
 
+def wait_for_stop_request() -> None:
+    """If stdin closes without a request, the parent was interrupted or killed. Exit at once in that case,
+    because the parent may never release the lock.
+    """
+    if not os.read(sys.stdin.fileno(), 1):
+        os._exit(1)
+
+
 def main(name: str, url: str) -> None:
-    """Acquire and release repeatedly until stdin is closed, which also happens when the parent dies."""
+    """Acquire and release repeatedly until the parent asks this process to stop."""
+    stdin_reader = threading.Thread(target=wait_for_stop_request, daemon=True)
+    stdin_reader.start()
+
     row = ROWS[name]
     row.add_package()
     shop = Shop(url)
     hold_once(row, shop)
     print("ready", flush=True)
 
-    while not select.select([sys.stdin], [], [], 0)[0]:
+    while stdin_reader.is_alive():
         hold_once(row, shop)
 
 
