@@ -228,6 +228,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("change", CHANGES)
 def test_install_leaves_an_unknown_library_version_unpatched(valkey, caplog, request, change):
     warn_once.cache_clear()
