@@ -102,8 +102,8 @@ def test_rest_of_a_partial_send_is_sent_later(valkey, bytes_sent):
     assert raw(valkey, "GET", KEY) == TOKEN
 
 
-@pytest.mark.parametrize("flag", ["unresponsive", "unconfirmed"])
-def test_reply_clears_an_unresponsive_or_unconfirmed_flag_set_during_the_request(valkey, flag):
+@pytest.mark.parametrize("flag", ["unresponsive", "is_suspect"])
+def test_reply_clears_an_unresponsive_or_suspect_flag_set_during_the_request(valkey, flag):
     engine, conn = connected_engine(valkey.url)
     after_next_send(conn, lambda: setattr(conn.node, flag, True))
 
