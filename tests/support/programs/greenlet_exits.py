@@ -10,6 +10,8 @@ import select
 import sys
 import threading
 import time
+import traceback
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
@@ -42,23 +44,54 @@ class SlowToFinalize:
             write(1, b"ended")
 
 
+class AfterHalting:
+    """An exit handler that calls ``function`` after the library has halted its threads.
+
+    Register it after importing the library: `atexit` frees the handlers in the order of their registration.
+    """
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        self._function()
+
+
 def threads_in_hubs() -> list[int]:
-    """The CPU clocks of the other real threads that wait in a hub."""
+    """The identifiers of the other real threads that wait in a hub."""
 
     def is_hub(frame: FrameType) -> bool:
         return any(part in frame.f_code.co_filename for part in ("gevent/hub.py", "eventlet/hubs/"))
 
-    frames = sys._current_frames()
-    return [time.pthread_getcpuclockid(thread) for thread, frame in frames.items() if is_hub(frame)]
+    return [thread for thread, frame in sys._current_frames().items() if is_hub(frame)]
+
+
+def clocks_of_threads_in_greenlets(threads: list[int]) -> list[int]:
+    """The CPU clocks of those ``threads`` that have neither ended nor returned to their main greenlet."""
+
+    def is_main_greenlet(frame: FrameType) -> bool:
+        return any(each.f_code.co_name == "run_haltable" for each, _ in traceback.walk_stack(frame))
+
+    return [
+        time.pthread_getcpuclockid(thread)
+        for thread, frame in sys._current_frames().items()
+        if thread in threads and not is_main_greenlet(frame)
+    ]
 
 
 def exit_while_holding(url: str, hubs: int, closes: bool, custom_connect: bool = False) -> None:
     """Hold a lock until an input line arrives, and exit as soon as ``hubs`` threads wait in their hubs."""
-    # This runs after the library's exit handlers. A thread that has left its hub by then can end safely.
+    waiting: list[int] = []
     clocks: list[int] = []
     assert "redbolt" not in sys.modules
-    atexit.register(lambda: clocks.extend(threads_in_hubs()))
+    atexit.register(lambda: waiting.extend(threads_in_hubs()))  # runs after the library's exit handlers
     import redbolt
+
+    # A thread can leave its hub until it is halted, and may then end safely.
+    atexit.register(AfterHalting(lambda: clocks.extend(clocks_of_threads_in_greenlets(waiting))))
 
     # `time.sleep` is patched, and Python 3.15 refuses to wait for a lock during finalization.
     usleep = ctypes.CDLL(None).usleep
