@@ -164,7 +164,7 @@ def test_a_connect_that_takes_seconds_is_not_abandoned(
 @pytest.mark.timing
 def test_connect_that_finishes_after_close_is_discarded(valkey: LocalNode, gate: ConnectGate) -> None:
     before = fd_count()
-    lock = Lock(client_with(valkey, Gated, gate=gate), "name", node_timeout=0.05)
+    lock = Lock(client_with(valkey, Gated, gate=gate, client_name="Gated"), "name", node_timeout=0.05)
     with pytest.raises(NodesUnavailable):
         lock.acquire(blocking=False)
     eventually(lambda: gate.waiting == 1)

@@ -44,7 +44,7 @@ def test_verdict_counts_only_the_nodes_in_the_mask(engine_of) -> None:
             votes = attempt_on_nodes(engine, nodes=mask, quorum=quorum)
             assert votes.verdict == verdict, bin(mask)
             assert expected_votes is None or node_votes(votes) == expected_votes
-            assert [vote == OPEN for vote in node_votes(votes)][1] or mask & 2
+            assert all(vote == OPEN for index, vote in enumerate(node_votes(votes)) if not mask >> index & 1)
 
 
 @pytest.mark.timing
