@@ -26,7 +26,7 @@ commands:
   usage         a new lock object and name per call, and rate limiters; half a minute.
                 --passes and --seconds scale its passes and slices
   sales         transactions by 100 contenders vs. a Lua script; half a minute, scaled like usage
-  workers       processes sell one item, also behind gunicorn; four minutes, or seconds with --quick
+  workers       processes sell one item, also behind gunicorn; seven minutes, or seconds with --quick
 
 commands with their own options:
   python -m bench switch --help        migration paths from redis-py; confirm_release=False

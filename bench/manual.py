@@ -296,7 +296,7 @@ def describe_run() -> str:
     build = "an optimised build" if is_optimised() else "not an optimised build"
     machine = head["machine"].rpartition(",")[0]  # drop the kernel version
     server = head["servers"].partition(";")[0]
-    clients = ", ".join(head["peers"].split(", ")[:2])
+    clients = ", ".join(head["peers"].split(", ")[:2]).replace("redis ", "redis-py ", 1)
     return f"on {head['date'][:10]}: {machine}; {head['python']}, {build}; {server}; {clients}."
 
 
