@@ -159,7 +159,9 @@ def test_async_class_has_the_same_properties(pair: Pair) -> None:
         assert isinstance(async_member, property) is isinstance(sync_member, property), name
         if not isinstance(async_member, property) or async_member.fget is sync_member.fget:
             continue
-        assert name == "lost", "all others are inherited from the same class"
+        assert name == "lost", (
+            "only `lost` may differ: both classes inherit the other attributes from one base"
+        )
         assert return_type(async_member.fget) is redbolt.asyncio.Lost  # type: ignore[arg-type]
         assert return_type(sync_member.fget) is redbolt.Lost
 

@@ -126,14 +126,14 @@ async def test_waiters_acquire_while_the_notifying_server_is_paused(
         paused_server.resume()
 
 
-# ---- many at once ----
+# ---- many concurrent waiters ----
 
 
 @pytest.mark.slow
 @pytest.mark.timing
 @in_tasks
 async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployment: AsyncDeployment) -> None:
-    """Each task waits for a name of its own, and all are woken."""
+    """Each task waits for a different lock, and all are woken."""
     asyncio.get_running_loop().set_debug(False)  # asyncio's debug mode would make this test slow
     server, names = plain_deployment.servers[0], [f"name {number}" for number in range(WAITER_COUNT)]
     async with plain_deployment.lock("warm up"):
@@ -150,7 +150,7 @@ async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployme
     time.sleep(0.2)  # blocks the loop, so that all replies come at once
     await eventually_async(lambda: raw(server, "INFO", "stats")["tracking_total_keys"] >= WAITER_COUNT, 30)
     more = connection_ids(server, before)
-    assert len(more) == 1, "one watch for all of them"
+    assert len(more) == 1, "all waiters should share one tracking connection"
     assert thread_count() <= threads
     assert not any(task.done() for task in waiting)
     plain_deployment.other_client.ask(*[["DEL", name] for name in names])
@@ -158,7 +158,9 @@ async def test_thousands_of_waiters_share_one_tracking_connection(plain_deployme
     assert len(connection_ids(server, before)) == 1
     stats = command_calls(server, "SET", "PTTL", "TYPE", "EVALSHA", "EVAL", "DELIFEQ", "DELEX", "GET")
     with timing_check():
-        assert stats < (18 + 4 * (time.monotonic() - started)) * WAITER_COUNT, "nobody storms"
+        assert stats < (18 + 4 * (time.monotonic() - started)) * WAITER_COUNT, (
+            "the waiters sent too many commands"
+        )
     await eventually_async(lambda: raw(server, "DBSIZE") == 0)
 
 
@@ -213,7 +215,7 @@ async def test_tasks_share_one_connection_to_each_node(
 
 
 class Account:
-    """A counter that only one holder may change at a time."""
+    """Tasks and threads increment a counter that only the lock protects."""
 
     def __init__(self) -> None:
         self.count = 0

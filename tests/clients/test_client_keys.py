@@ -19,7 +19,7 @@ from redbolt.node import Node, as_node, check_key, with_own_names
 @pytest.fixture(autouse=True)
 def _forbid_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(*arguments: object) -> None:
-        raise AssertionError("something has connected")
+        raise AssertionError("an unexpected connection was opened")
 
     monkeypatch.setattr(socket.socket, "connect", connect)
 
@@ -100,7 +100,7 @@ def test_client_that_rewrites_keys_beyond_a_prefix_is_rejected(client_class: Any
         form.check("name", b"name")
 
 
-# ---- wrappers that change nothing ----
+# ---- client wrappers that leave the keys unchanged ----
 
 
 def test_instrumented_client_class_is_accepted_without_calling_the_wrapper(

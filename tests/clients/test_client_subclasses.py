@@ -19,7 +19,11 @@ def test_prefix_detection_is_invisible_to_a_tracer(valkey, monkeypatch):
         def execute_command(self, command, key, *arguments, **options):
             return super().execute_command(command, self.tenant + key, *arguments, **options)
 
-    monkeypatch.setattr(redis.Redis, "execute_command", lambda *arguments, **options: pytest.fail("traced"))
+    monkeypatch.setattr(
+        redis.Redis,
+        "execute_command",
+        lambda *arguments, **options: pytest.fail("the call went through the instrumented execute_command"),
+    )
     client = Tenants.from_url(valkey.url)
     client.tenant = ""
     redbolt.Lock(client, "name")

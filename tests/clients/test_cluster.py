@@ -59,7 +59,7 @@ class SlotMove:
         for first, last, (_, port, *_), *_ in send_command(self.cluster[0], "CLUSTER", "SLOTS"):
             if first <= self.slot <= last:
                 return next(node for node in self.cluster if node.port == int(port))
-        raise AssertionError("nobody has the slot")
+        raise AssertionError("no primary owns the slot")
 
     def begin(self) -> None:
         self.cluster.begin_move(self.slot, self.source, self.target)

@@ -97,7 +97,10 @@ def test_redbolt_lock_rejects_a_wrapper_that_does_not_just_forward(valkey):
 
 
 def test_client_subclass_that_overrides_unrelated_methods_uses_the_engine(harness, valkey, engine_kind):
-    methods = {name: lambda *arguments: pytest.fail("called") for name in ("hget", "pipeline")}
+    methods = {
+        name: lambda *arguments: pytest.fail("a method of the client was called")
+        for name in ("hget", "pipeline")
+    }
     check_lock_cycle(
         harness,
         harness.connect(valkey, type("Client", (harness.client_class,), methods)),

@@ -125,7 +125,7 @@ ENTRY_STYLES = [
 
 
 def in_new_tasks(stream):
-    """Turn a generator function into an entry style for tasks."""
+    """Return an entry style that runs each step of the async generator ``stream`` in a new task."""
 
     async def run(hold, body):
         steps = stream(hold, body)

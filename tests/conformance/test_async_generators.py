@@ -34,7 +34,9 @@ def test_the_lease_of_a_stream_is_renewed_after_its_first_task_has_ended(scenari
         leases = hold.do(lambda lock: [member.lease for member in members(lock)])
         scenario.servers.wait_for_writes()
         clock(11)
-        eventually(lambda leases=leases: all(lease.left() > 20 for lease in leases), what="it is renewed")
+        eventually(
+            lambda leases=leases: all(lease.left() > 20 for lease in leases), what="the lease is renewed"
+        )
 
 
 @rule(features={"re-entry"}, callers=TASKS)

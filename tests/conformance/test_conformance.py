@@ -22,11 +22,11 @@ def is_loss(scenario, error):
 
 
 def snapshot_held_by_other_client(scenario):
-    """Return a snapshot in which another client holds the lock. For a quorum, every server has the key in the
-    snapshot, although a grant may miss some.
+    """Return a snapshot of the servers' data in which another client holds the lock.
 
-    `restore` goes from server to server. Meanwhile a waiter could win a quorum with a server that lacks the
-    key, and `restore` would then erase that waiter's key.
+    A quorum lock may be granted without reaching every server, so its key is copied to all servers in the
+    snapshot. This matters because `restore` writes one server at a time: a server without the key could help
+    a waiter win a quorum partway through, and `restore` would then erase that waiter's key.
     """
     if scenario.type.needs != "quorum":
         with scenario.held_by_contenders() as count:

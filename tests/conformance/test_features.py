@@ -134,7 +134,7 @@ def test_a_lease_that_is_handed_over_outlives_its_holder_and_is_adopted(scenario
     assert not scenario.is_free()
     scenario.servers.wait_for_writes()
     clock(11)
-    eventually(lambda: lease.left() > 20, what="it is renewed")
+    eventually(lambda: lease.left() > 20, what="the lease is renewed")
     with scenario.caller() as taker:
         taker.do(lambda: second.adopt(lease))
         assert taker.do(lambda: second.held)
@@ -156,7 +156,7 @@ def test_on_lost_is_called_once_for_a_loss_and_not_for_a_release(scenario, clock
     expected = len(holds) * len(members(scenario.reused_lock))
     assert calls == []
     lose_all_locks(scenario, clock)
-    eventually(lambda: len(calls) >= expected, what="each holder is told inside its block")
+    eventually(lambda: len(calls) >= expected, what="on_lost is called for each holder inside its block")
     for hold in holds:
         assert isinstance(hold.leave(), LockLost), hold
     assert len(calls) == len(dict(calls)) == expected
@@ -188,13 +188,15 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scenario, clock):
     holds = scenario.enter_in_parallel(scenario.styles)
     scenario.servers.wait_for_writes()
     clock(11)
-    eventually(lambda: min(ask_holders(holds, lambda lock: lock.left())) > 20, what="it is renewed")
+    eventually(lambda: min(ask_holders(holds, lambda lock: lock.left())) > 20, what="the lease is renewed")
     scenario.servers.wait_for_writes()
     clock(27)
     assert not any(ask_holders(holds, lambda lock: lock.held))
     # The servers' clock has not moved, so a `release` would succeed until the watchdog has ended the lease.
     if "redis" in scenario.capabilities:
-        eventually(lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has ended it")
+        eventually(
+            lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has marked the lease as lost"
+        )
     assert_lost_and_freed(scenario, holds)
 
 
@@ -207,7 +209,9 @@ def test_max_hold_may_be_shorter_than_the_default_lease(scenario, clock):
     clock(20)
     assert not any(ask_holders(holds, lambda lock: lock.held))
     if "redis" in scenario.capabilities:
-        eventually(lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has ended it")
+        eventually(
+            lambda: all(ask_holders(holds, is_found_lost)), what="the watchdog has marked the lease as lost"
+        )
     assert_lost_and_freed(scenario, holds)
 
 

@@ -42,7 +42,7 @@ def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, r
     for point in points:
         run_with_interrupt(point, block)
         assert not scenario.reused_lock.held, point
-        eventually(scenario.is_free, what=f"it is free after an interrupt at {point}")
+        eventually(scenario.is_free, what=f"the lock is free after an interrupt at {point}")
 
 
 def is_outside_backends(point):

@@ -76,10 +76,11 @@ class WorkingHold(Hold):
 
 
 class Contest:
-    """Processes that contend for one lock, until the holder pauses itself at the beginning of a block.
+    """Processes that contend for one lock. One of them, the holder, stops itself with SIGSTOP inside a block.
 
     Args:
-        waits: how often the holder finds the lock taken before that. With 0, it is the first to use the lock.
+        waits: how many times the holder must find the lock taken before it pauses. With 0, it pauses in its
+            first block, before any other process has used the lock.
     """
 
     def __init__(self, lock_type, servers, callers, waits):

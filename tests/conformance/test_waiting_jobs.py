@@ -40,7 +40,7 @@ def call(scenario, case):
 
 
 class FirstRun:
-    """A run that holds the lock until it is told how to end."""
+    """A job run that holds the lock until the test makes it return or fail."""
 
     def __init__(self, call, background, **options):
         self._began, self._may_end = threading.Event(), threading.Event()

@@ -54,7 +54,7 @@ def next_event(tracker: ThreadTracker, topic: bytes = b"") -> Event:
     """Track the key once, and return the first event."""
     tracker.track(KEY, 1, TIMEOUT_NS, topic)
     events = tracker.wait(now_ns() + 2 * TIMEOUT_NS)
-    assert events, "nothing was told"
+    assert events, "the tracker reported no event"
     return events[0]
 
 
@@ -91,11 +91,14 @@ def test_transient_error_does_not_mark_notifications_as_unsupported(
     with ScriptedNode(answer=server) as node:
         tracker = tracker_for(node.url, name != "SUBSCRIBE")
         topic = b"channel" if name == "SUBSCRIBE" else b""
-        eventually(lambda: reports_ttl(tracker, topic) or server.refused, what="it is refused")
+        eventually(
+            lambda: reports_ttl(tracker, topic) or server.refused,
+            what="the tracker has sent the command that the server refuses",
+        )
         events = [next_event(tracker, topic) for _ in range(3)]
         assert (TRACKING_LOST, 1) not in [event[::3] for event in events]
         server.text = None
-        eventually(lambda: reports_ttl(tracker, topic), what="the node tells of the key")
+        eventually(lambda: reports_ttl(tracker, topic), what="the node reports the key's TTL")
         assert len(node.peers) >= 2  # the error made the tracker reconnect
 
 
@@ -122,7 +125,7 @@ def test_unsupported_tracking_is_tried_again_after_five_minutes(tracker_for: Tra
         clock(UNSUPPORTED_RETRY_INTERVAL - 10)
         assert next_event(tracker)[::3] == (TRACKING_LOST, 1)
         clock(11)
-        eventually(lambda: reports_ttl(tracker), what="it is asked again")
+        eventually(lambda: reports_ttl(tracker), what="the tracker has retried and reports the TTL")
 
 
 BUSY_SCRIPT = "while redis.call('exists', KEYS[1]) == 1 do end"
@@ -143,7 +146,7 @@ def test_a_tracker_started_on_a_busy_server_is_notified_after_the_script_ends(
         assert [event for event in events if event[::3] == (TRACKING_LOST, 1)] == []
         raw(node, "SCRIPT", "KILL")
         assert script.result()
-        eventually(lambda: reports_ttl(tracker), what="the node tells of the key")
+        eventually(lambda: reports_ttl(tracker), what="the node reports the key's TTL")
 
 
 def run_script_until_killed(url: str) -> bool:

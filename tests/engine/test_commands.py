@@ -77,7 +77,7 @@ class CommandCall(NamedTuple):
 
     @property
     def encoded_variants(self) -> list[bytes]:
-        """The bytes of each variant."""
+        """The encoded command for each variant."""
         if self.plain:
             return [command(*self.plain)]
         digest = hashlib.sha1(self.script).hexdigest()
@@ -324,7 +324,7 @@ def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -
         engine = warmed_up(engine_of(node.url), case.program)
         for offsets in split_points(case.reply):
             check_votes(case, send_call(engine, CALL_BY_COMMAND[case.program]), offsets)
-        assert len(node.peers) == 1, "the connection was given up although the reply was in order"
+        assert len(node.peers) == 1, "the connection was closed although the reply was valid"
 
 
 def is_undo(argv: Argv, program: Command) -> bool:
@@ -343,7 +343,7 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
         with ScriptedNode(script, answer=by_command()) as node:
             engine = warmed_up(engine_of(node.url), case.program)
             check_votes(case, send_call(engine, CALL_BY_COMMAND[case.program]), offsets)
-            eventually(lambda engine=engine: not engine.pending(OWNER), what="it is undone")  # type: ignore[misc]
+            eventually(lambda engine=engine: not engine.pending(OWNER), what="the undo is done")  # type: ignore[misc]
 
 
 # ---- arguments ----
@@ -422,7 +422,7 @@ def test_validity_is_unlimited_only_if_the_attempt_has_no_ttl(engine_of, clock, 
 
 def test_a_ttl_passed_as_an_extra_argument_does_not_limit_the_validity(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK)) as node:
-        votes = attempt_with(engine_of(node.url), ACQUIRE, OWNER, b"1", lease_ms=0)  # a TTL of 1 ms
+        votes = attempt_with(engine_of(node.url), ACQUIRE, OWNER, b"1", lease_ms=0)  # b"1" is a TTL of 1 ms
         assert votes.verdict == GRANTED
         assert votes.valid_until_ns > now_ns() + 50 * YEAR_NS
         assert node.received("SET")[0].argv == (b"SET", KEY, OWNER, b"NX", b"PX", b"1")
@@ -587,7 +587,7 @@ def test_command_that_writes_no_token_is_never_pending(engine_of, invocation: Co
         engine.close()
 
 
-# ---- post ----
+# ---- posted commands, which no caller waits for ----
 
 
 def test_posted_commands_are_sent_even_if_no_request_follows(engine_of) -> None:

@@ -164,7 +164,7 @@ def test_reply_gives_the_same_vote_wherever_it_is_split(engine_of, case: Case) -
         for offsets in split_points(case.reply):
             check_votes(case, send_command(engine, case.program), offsets)
         if not is_wrong_server_error(case):
-            assert len(node.peers) == 1, "the connection was given up although the reply was in order"
+            assert len(node.peers) == 1, "the connection was closed although the reply was valid"
 
 
 def is_wrong_server_error(case: Case) -> bool:
@@ -213,7 +213,7 @@ def test_a_reply_of_the_wrong_kind_is_a_fault_and_ends_the_connection(engine_of,
             node = stack.enter_context(ScriptedNode(script, answer=by_command()))
             engines.append(warmed_up(engine_of(node.url), case.program))
             check_votes(case, send_command(engines[-1], case.program), offsets)
-        eventually(lambda: not any(engine.pending(TOKEN) for engine in engines), what="it is undone")
+        eventually(lambda: not any(engine.pending(TOKEN) for engine in engines), what="the write is undone")
 
 
 def test_attempt_with_a_mismatched_reply_is_undone(engine_of) -> None:

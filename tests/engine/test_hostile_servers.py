@@ -51,7 +51,7 @@ def test_unsolicited_reply_is_never_matched_to_the_next_command(engine_of, clock
         assert node_votes(attempt(engine)) == [YES]
         proceed.set()
         assert sent.wait(5)
-        clock(0.01)  # an engine must check a connection for stray data only after idle time
+        clock(0.01)  # make the connection idle: only then is an engine required to check for stray data
         assert_refused_on_new_connection(engine, node)
 
 
@@ -129,7 +129,9 @@ def test_garbage_is_a_fault_and_ends_the_connection(engine_of, garbage: bytes) -
             votes = attempt(engine, limit=5.0)
             assert node_votes(votes) == [FAULT]
             assert causes(votes) != [""]
-            assert time.monotonic() - started < 4.0 * SLACK, "it waited for more"
+            assert time.monotonic() - started < 4.0 * SLACK, (
+                "the engine waited for more data after the invalid reply"
+            )
             assert_refused_on_new_connection(engine, node)
 
 
@@ -272,7 +274,7 @@ def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of,
         started = time.monotonic()
         engine.pending(b"some token")
         with timing_check():
-            assert time.monotonic() - started < TOLERANCE, "the watchdog is held up"
+            assert time.monotonic() - started < TOLERANCE, "pending() was blocked by the watchdog"
         eventually(lambda: node.received("SET"))
         engine.close()
         with timing_check():

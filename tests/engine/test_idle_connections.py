@@ -105,7 +105,7 @@ def test_renewals_continue_after_a_middlebox_drops_the_idle_connection(
     lease = lock.lease
     for times in range(1, 4):
         clock(1300)
-        eventually(lambda times=times: lease.renewal.renewed >= times, what=f"it was renewed {times} times")  # type: ignore[misc]
+        eventually(lambda times=times: lease.renewal.renewed >= times, what=f"renewal number {times}")  # type: ignore[misc]
         assert lock.held
         middlebox.forget()
     lock.release()
@@ -271,7 +271,7 @@ def watchdog_sleeps(engine_kind: str) -> int | None:
 
 def wait_for_watchdog_cycle(engine_kind: str) -> None:
     if sleeps := watchdog_sleeps(engine_kind):
-        eventually(lambda: watchdog_sleeps(engine_kind) != sleeps, 20, "the watchdog has had a turn")
+        eventually(lambda: watchdog_sleeps(engine_kind) != sleeps, 20, "the watchdog has run")
 
 
 @pytest.mark.slow
@@ -322,7 +322,7 @@ def test_every_connection_uses_tcp_keepalive_including_the_trackers(make, valkey
     lock = make(valkey.url, blocking_timeout=30)
     before = len(list(sockets_to_port(valkey.port)))
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: tracking_clients(valkey), what="it listens")
+    eventually(lambda: tracking_clients(valkey), what="the waiter has enabled tracking")
     sockets = 0
     for sock in sockets_to_port(valkey.port):
         sockets += 1

@@ -45,7 +45,7 @@ async def track_key(client: LoopClient, key: bytes = KEY, node: int = 0, channel
         if event[0] == TTL_REPORTED:
             return event
         assert event == (NODE_READY, node, 0, 0)
-    raise AssertionError("it was READY twice")
+    raise AssertionError("the tracker reported NODE_READY twice")
 
 
 # ---- loop iterations ----
@@ -126,7 +126,7 @@ async def test_loop_connections_report_changes_of_many_keys(engine_of, valkey, l
     assert (KEY_CHANGED, 0, 0, 0) in await client.adapter.wait_for_events()
 
 
-# ---- limits ----
+# ---- unsupported calls, and use after close ----
 
 
 @on_loop

@@ -232,7 +232,9 @@ def test_fair_lock_waiter_still_acquires_after_a_lost_attempt(actors, middlebox,
 
     connections = len(middlebox.accepted)
     middlebox.forget()
-    eventually(lambda: len(middlebox.accepted) > connections, what="its next attempt has timed out")
+    eventually(
+        lambda: len(middlebox.accepted) > connections, what="the waiter has reconnected after a timeout"
+    )
     holder.release()
     assert waiter.result(20)
 

@@ -339,7 +339,7 @@ def attempt_while_refusing(engine: Engine, proxy: FaultProxy, node: ScriptedNode
     """Reset the connection during an attempt, and make the proxy refuse new connections."""
     proxy.hold("down")
     lost = InBackground(lambda: attempt(engine))
-    eventually(node.received, what="it has come through")
+    eventually(node.received, what="the node has received the attempt")
     proxy.refuse()
     proxy.reset_connections()
     assert node_votes(lost.result()) == [FAULT]
@@ -352,7 +352,7 @@ def test_a_pending_release_is_still_sent_after_the_engine_is_closed(engine_of) -
         assert node_votes(send_request(engine, RELEASE, TOKEN)) == [FAULT]
         engine.close()
         proxy.accept()
-        eventually(lambda: deletes(node), what="the node got it")
+        eventually(lambda: deletes(node), what="the node has received the release")
 
 
 @pytest.mark.parametrize(("elapsed", "is_pending"), [(50, True), (61, False)])

@@ -53,7 +53,7 @@ def packets(peer: Peer) -> int:
     return int(count)
 
 
-# ---- with the next command, or alone ----
+# ---- when a posted command is sent ----
 
 
 @on_linux
@@ -157,7 +157,7 @@ def test_a_reply_of_the_wrong_kind_ends_the_connection(engine_of, post_reply: by
         votes = attempt(engine)
         assert node_votes(votes) == [FAULT]
         assert causes(votes) == ["the server's reply does not match the command"]
-        eventually(lambda: not engine.pending(TOKEN), what="the try is undone")
+        eventually(lambda: not engine.pending(TOKEN), what="the attempt is undone")
         assert node_votes(eventually(lambda: _attempt_expecting_grant(engine))) == [YES]
 
 

@@ -31,7 +31,7 @@ def test_rediss_url_to_a_plain_port_suggests_the_redis_scheme(valkey: LocalNode)
             Lock(url, "name").acquire(blocking=False)
         return caught.type is SetupError and "use a redis:// URL" in str(caught.value)
 
-    eventually(suggests_plain_url, 10, "the cause is known, and that waiting does not help")
+    eventually(suggests_plain_url, 10, "a SetupError suggests a redis:// URL")
 
 
 @pytest.mark.timing

@@ -40,7 +40,7 @@ def _tickets_come_first(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
     monkeypatch.setattr(ssl.SSLContext, "wrap_socket", wrap_and_wait)
     yield
-    assert any(arrivals), "the server has sent no tickets"
+    assert any(arrivals), "the server has sent no TLS session tickets"
 
 
 @pytest.fixture

@@ -111,7 +111,7 @@ def test_release_raises_lock_lost_if_the_key_has_changed_type(
         assert raw(valkey, "HGET", NAME, "owner") == b"1"
 
 
-# ---- by command ----
+# ---- fallback to another variant of a command ----
 
 COMMANDS_WITH_VARIANTS = [command for command in COMMANDS if len(command.variants) > 1]
 

@@ -85,7 +85,7 @@ def test_an_unresponsive_node_receives_only_deletes(engine_of) -> None:
             for command, args in SKIPPED_COMMANDS:
                 votes = send_request(engine, command, *args, limit=5.0)
                 assert (node_votes(votes), causes(votes)) == ([FAULT], [SKIPPED_MESSAGE])
-            assert time.monotonic() - started < TOLERANCE, "it was waited for"
+            assert time.monotonic() - started < TOLERANCE, "a request waited for the unresponsive node"
             assert node_votes(send_request(engine, RELEASE, b"held", limit=SHORT_TIMEOUT)) == [FAULT]
         engine.undo(KEY, b"discarded")
         eventually(lambda: len(node.received()) == 4)
@@ -355,7 +355,7 @@ def test_close_lets_the_server_execute_commands_in_flight(engine_of) -> None:
         closed.set()
 
 
-# ---- limits ----
+# ---- limits on unanswered commands ----
 
 
 @pytest.mark.timing

@@ -20,7 +20,7 @@ class Cart:
 @pytest.mark.parametrize("decorator", [redbolt.locked, partial(redbolt.once, every=60)])
 def test_name_containing_a_memory_address_is_refused(valkey, decorator):
     async def pay(carts):
-        pytest.fail("it ran")
+        pytest.fail("the job ran although its name is invalid")
 
     for name in ("{carts}", "{carts[0]!r}", "{carts[0].copy}", lambda carts: f"{carts}".encode()):
         with pytest.raises(ValueError, match="memory address"):

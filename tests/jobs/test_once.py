@@ -257,7 +257,10 @@ def test_job_record_survives_the_failure_of_one_server(decorate_job, engine_kind
         once = redbolt.once([node.url for node in nodes], "report", "24h", engine=engine_kind, node_timeout=2)
         runs = RunCounter(nodes[0])
         assert once(lambda: runs(None))() == 1
-        eventually(lambda: all(raw(node, "EXISTS", RECORD_KEY) for node in nodes), what="all remember it")
+        eventually(
+            lambda: all(raw(node, "EXISTS", RECORD_KEY) for node in nodes),
+            what="all servers have the run's record",
+        )
         nodes[0].kill()
         assert decorate_job(once, runs)() is None
 
@@ -270,7 +273,7 @@ def test_stalled_server_records_the_run_when_it_resumes(decorate_job, engine_kin
         runs = RunCounter(nodes[0])
         assert decorate_job(once, runs)() == 1
         nodes[2].resume()
-        eventually(lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="the slow one remembers it")
+        eventually(lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="the slow server has the run's record")
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -284,7 +287,9 @@ def test_server_that_was_down_records_the_run_after_its_restart(
         with pytest.raises(ZeroDivisionError) if fails else nullcontext():
             decorate_job(once, lambda _: 1 // (not fails))()
         nodes[2].start()
-        eventually(lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="it remembers the run")
+        eventually(
+            lambda: raw(nodes[2], "EXISTS", RECORD_KEY), what="the restarted server has the run's record"
+        )
 
 
 @pytest.mark.slow

@@ -51,7 +51,7 @@ async def wait_until(condition):
 
 
 def has_reply(queue):
-    """Return whether the first waiter has a booking, or was told to retry later."""
+    """Return whether the first waiter has a booking, or a reply that asks it to retry later."""
     return queue.first.booking or (
         queue.first in queue._unbooked
         and raw(f"redis://{queue._name[0][0].address}", "KEYS", "redbolt_claim:*")

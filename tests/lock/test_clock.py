@@ -54,7 +54,9 @@ def test_validity_follows_the_clock(engine_kind: str, valkey, clock: AdvanceCloc
     assert lock.left() == 0.0
     with pytest.raises(redbolt.LockLost):
         lock.extend(10)
-    assert raw(valkey, "PTTL", "name") > 1000, "the server's clock goes by itself"
+    assert raw(valkey, "PTTL", "name") > 1000, (
+        "moving the library's clock should not affect the TTL on the server"
+    )
     lock.release()  # the token is still there, so no other client has acquired the lock
     assert raw(valkey, "EXISTS", "name") == 0
 

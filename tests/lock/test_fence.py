@@ -88,7 +88,7 @@ def test_fence_increases_after_a_hand_off_from_an_unfenced_holder(
     for _ in range(2):
         with blocks[0]():
             following = InBackground(follow)
-            eventually(lambda: locks[1]._wait_queue.waiters, what="it waits")
+            eventually(lambda: locks[1]._wait_queue.waiters, what="the caller has joined the local queue")
         following.result()
     assert fences[0] < fences[1]  # type: ignore[operator]
 

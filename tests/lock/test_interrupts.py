@@ -119,7 +119,10 @@ def test_raising_signal_handler_ends_a_waiting_acquire(
         "interrupts", "terminate", urls=[node.url for node in nodes], engine_kind=engine_kind
     ) as process:
         assert process.stdout is not None
-        eventually(lambda: "cmdstat_type" in raw(nodes[0], "INFO", "commandstats"), what="it was refused")
+        eventually(
+            lambda: "cmdstat_type" in raw(nodes[0], "INFO", "commandstats"),
+            what="the waiter's attempt was refused",
+        )
         if how == "silent":
             for node in nodes:
                 node.pause()

@@ -250,7 +250,7 @@ def test_invalid_renewal_options_are_rejected_before_anything_is_sent(
         assert node.received() == []
 
 
-# ---- held for too long ----
+# ---- max_hold ----
 
 
 @each_api
@@ -275,7 +275,7 @@ def test_renewal_stops_and_reports_a_loss_at_max_hold(deployment: Deployment, cl
     with Monitor(deployment.servers[0]) as monitor:
         clock(8.2 - min(1.0, NODE_TIMEOUT - 1))
         assert lock.lost.wait(5 * SLACK)
-        eventually(lambda: losses, what="it is told")
+        eventually(lambda: losses, what="on_lost is called")
         assert stable_count(lambda: len(write_commands(monitor.seen()))) == 0
     assert renewal_count(lease) == 3
     assert until <= acquired_ns + 24e9
@@ -315,7 +315,10 @@ def test_max_hold_restarts_for_the_next_holder(deployment: Deployment, clock) ->
     lease = section.inside()
     for _ in range(2):  # at 20 and 25 s; the first holder's max_hold would end at 24 s
         clock(5)
-        eventually(lambda: lease.left() > 8 and not lease.renewal.busy, what="it is renewed in full")
+        eventually(
+            lambda: lease.left() > 8 and not lease.renewal.busy,
+            what="the lease is renewed to its full length",
+        )
     assert lease.held
     section.leave()
     waiters.end()
@@ -352,7 +355,7 @@ def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment:
     for server in deployment.servers:
         raw(server, "DEL", NAME)
     clock(10.1)
-    eventually(lambda: losses, what="the heir's lock is told")
+    eventually(lambda: losses, what="the new holder's on_lost is called")
     assert lease.lost.is_set()
     assert not old.lost.is_set()
     section.leave()
@@ -641,7 +644,7 @@ def assert_only_control_lock_is_renewed(deployment: Deployment, clock: Callable[
     control_lock.close()
 
 
-# ---- holders that are gone ----
+# ---- garbage-collected locks and ended threads ----
 
 
 @each_api

@@ -264,7 +264,7 @@ def test_a_failed_acquire_is_also_undone_on_a_node_whose_reply_was_lost(
     assert node_proxy.replies_lost == 1
     eventually(lambda: raw(nodes[0], "GET", "name") is None, 2, "the node whose reply was lost is free")
     assert raw(nodes[1], "GET", "name") == b"somebody else's"
-    eventually(lambda: raw(nodes[2], "GET", "name") is None, 1, "the node that said yes is free")
+    eventually(lambda: raw(nodes[2], "GET", "name") is None, 1, "the granting node is free")
 
 
 # Guards against the bug in leandromoreira/redlock-rb issue 129.
@@ -387,7 +387,7 @@ def test_connection_reset_during_acquire_leaves_no_key(
         with pytest.raises(NodesUnavailable):
             Lock(node_proxy.url, name, 60, engine=engine_kind).acquire(blocking=False)
     assert node_proxy.replies_lost == 100
-    eventually(lambda: raw(node, "DBSIZE") == 0, 1, "every token is taken back")
+    eventually(lambda: raw(node, "DBSIZE") == 0, 1, "every token is deleted")
     for name in names:
         with client_b(10, name, blocking_timeout=0):
             pass
@@ -572,7 +572,7 @@ def test_an_extension_that_takes_longer_than_the_lease_raises_lock_lost(
         extending.result(5 * SLACK)
     assert not lock.held
     assert lock.left() == 0.0
-    eventually(lambda: raw(node, "GET", "name") is None, 1, "what it had done is taken back")
+    eventually(lambda: raw(node, "GET", "name") is None, 1, "the late extension is undone")
 
 
 # Guards against the bug in glasslion/redlock issue 38.

@@ -134,7 +134,7 @@ def test_a_change_of_the_key_does_not_give_a_waiter_the_lock(single_node, clock)
     single_node.take(LONG_TIMEOUT * 1000)
     lock = single_node.lock(timeout=LONG_TIMEOUT, waiting="tracking", node_timeout=100 * LONG_TIMEOUT)
     waiter = InBackground(lambda: lock.acquire(blocking_timeout=10 * LONG_TIMEOUT))
-    eventually(single_node.ttl_query_count, what="it listens")
+    eventually(single_node.ttl_query_count, what="the waiter listens for notifications")
     tries = command_calls(single_node.servers[0], "SET")
 
     def has_tried_again():
@@ -228,7 +228,7 @@ def test_an_exiting_process_finishes_a_handshake_to_send_its_undo(engine_kind, v
         ) as process:
             expect(process, "held")
             assert raw(valkey, "INFO", "keyspace")
-            proxy.delay(down=0.01)  # the exit waits for 0.1 s at most
+            proxy.delay(down=0.01)  # below the 0.1 s that the exit waits
             send_line(process)
             assert process.communicate(timeout=NODE_TIMEOUT) == ("", "")
         eventually(lambda: not raw(valkey, "INFO", "keyspace"), 1, "the key is deleted")

@@ -72,7 +72,7 @@ def test_block_is_still_renewed_after_its_entering_thread_exits(
     lease = lock._open_blocks[0].lease
     first.shutdown()
     clock(5)
-    eventually(lambda: lease.left() > 8, what="it is renewed")
+    eventually(lambda: lease.left() > 8, what="the lease is renewed")
     assert next(generator, "over") == "over"
     assert not key_exists(valkey)
 
@@ -316,7 +316,7 @@ def test_renewing_hold_inside_a_fixed_hold_renews_only_while_open(
         with renewed:
             for _ in range(4):
                 clock(5)
-                eventually(lambda: fixed.left() > 11, what="it is renewed")
+                eventually(lambda: fixed.left() > 11, what="the lease is renewed")
         assert fixed.lease is not None
         assert not fixed.lease.renewed
         assert 10 < fixed.left() < 12
@@ -324,7 +324,7 @@ def test_renewing_hold_inside_a_fixed_hold_renews_only_while_open(
         assert fixed.left() < 1
         with renewed:
             clock(8)
-            eventually(lambda: fixed.left() > 11, what="it is renewed again")
+            eventually(lambda: fixed.left() > 11, what="the lease is renewed again")
     assert not key_exists(valkey)
 
 
@@ -342,7 +342,7 @@ def test_a_bound_on_lost_callback_does_not_keep_its_object_alive(engine_kind: st
     job.lock.acquire()
     del job
     gc.collect()
-    eventually(lambda: not key_exists(valkey), what="nobody renews it")
+    eventually(lambda: not key_exists(valkey), what="the key has expired")
 
 
 def test_exposed_token_cannot_release_the_next_holders_lock(

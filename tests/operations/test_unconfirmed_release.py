@@ -216,7 +216,9 @@ def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(v
         if run_with_interrupt(point, lock.release):
             with suppress(redbolt.LockNotOwned):
                 lock.release()  # an interrupted release can be retried
-        eventually(lambda: not raw(valkey, "EXISTS", "name"), what=f"it is free after {point}")
+        eventually(
+            lambda: not raw(valkey, "EXISTS", "name"), what=f"the lock is free after an interrupt at {point}"
+        )
 
 
 def test_confirm_release_survives_pickling_and_applies_to_decorators(valkey, proxy):

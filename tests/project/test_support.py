@@ -253,7 +253,9 @@ def test_a_closed_scripted_node_leaves_no_threads_or_file_descriptors() -> None:
     node.close()
     for client in clients:
         client.socket.close()
-    eventually(lambda: fd_count() <= fds and thread_count() <= threads, what="all is closed, and has ended")
+    eventually(
+        lambda: fd_count() <= fds and thread_count() <= threads, what="no descriptor or thread is left"
+    )
 
 
 # Helpers

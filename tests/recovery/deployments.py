@@ -27,7 +27,7 @@ def client_of(node):
 
 
 def wait_for_replica(primary):
-    """Wait until the replica has all that was written."""
+    """Wait until the replica has received all writes."""
     with client_of(primary) as client:
         client.set("{shop}:replicated", 1)
         eventually(lambda: client.wait(1, 1000), 30, "the replica has caught up")
@@ -79,7 +79,7 @@ class RoutedDeployment(Deployment):
         self.environment = self.host_name.environment
 
     def switch_over(self, routes):
-        """Let these routes lead to the standbys."""
+        """Redirect these routes to the standby servers."""
         for route, standby in zip(routes, self.standbys, strict=True):
             route.target = standby.port
             route.reset()
@@ -151,7 +151,7 @@ class Redis(RoutedDeployment):
 
 
 class Quorum(Redis):
-    """Three independent servers. A fault strikes all of them."""
+    """Three independent servers. Each fault affects all of them."""
 
     count = 3
 

@@ -93,7 +93,7 @@ class SentinelFailover(Fault):
 
 
 class SilentSentinelFailover(SentinelFailover):
-    """The primary stops answering for good."""
+    """The primary stops answering permanently."""
 
     is_silent = True
 

@@ -63,7 +63,7 @@ def holds(run):
 
 
 def releases(run, **options):
-    """The release is the first request to meet the fault."""
+    """The release is the first request that the fault affects."""
     use = run.hold(NAME, **options)
     run.begin_fault()
     run.release(use)

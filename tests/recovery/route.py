@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.support.ports import ports
 
-SYN_SENT = "02"  # in /proc/net/tcp
+SYN_SENT = "02"  # the state's code in /proc/net/tcp
 END, RESET = "end", "reset"
 
 

@@ -23,7 +23,7 @@ class ErrorReply(Exception):
 
 
 Reply: TypeAlias = "bytes | int | str | ErrorReply | list[Reply] | None"
-"""A str is a status reply."""
+"""A reply of the simulated server. A `str` stands for a RESP status reply."""
 
 
 def encode_reply(reply: Reply, is_resp3: bool) -> bytes:

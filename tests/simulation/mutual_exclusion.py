@@ -259,7 +259,7 @@ class MutualExclusion(Simulation):
                 except LockError:
                     pass
 
-    # ---- the run ----
+    # ---- running the scenario ----
 
     def result(self, seed: int, mutant: str | None) -> Outcome:
         def recorded(ask: Callable[..., Any]) -> Callable[..., Any]:

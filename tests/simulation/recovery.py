@@ -291,7 +291,7 @@ class Recovery(Simulation):
         self.world.at(self.world.now + int(seconds * 1e9), partial(self.end_fault, what))
 
     def end_fault(self, what: str) -> None:
-        """Faults that overlap end together, with the last one."""
+        """If faults overlap, they all end when the last one does."""
         self.faults -= 1
         if self.faults:
             return
@@ -302,7 +302,7 @@ class Recovery(Simulation):
         self.faults_ended_ns = self.world.now
         self.check_at(self.faults_ended_ns + FREE_WITHIN_NS)
 
-    # ---- the run ----
+    # ---- running the scenario ----
 
     async def run(self) -> None:
         for _ in range(self.events // EVENTS_PER_ROUND):

@@ -107,7 +107,7 @@ class Simulation:
             server.down_ns = lambda: int(self.rng.uniform(0, max_ms) * MS)
 
     async def inject_faults(self) -> None:
-        """Cause one fault after another, some of them at the same time."""
+        """Inject a series of faults, some of which overlap."""
         rng, servers = self.rng, list(self.world.servers.values())
         while not self.is_stopping:
             await asyncio.sleep(rng.uniform(0, self.lease_ms / 1000))

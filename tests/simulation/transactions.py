@@ -63,7 +63,7 @@ ACTION_WEIGHTS = {
 
 
 class View(NamedTuple):
-    """The record, and how much was supplied, at one moment."""
+    """A snapshot of the record and of the total quantity supplied."""
 
     record: bytes
     supplied: int
@@ -205,7 +205,7 @@ class Ledger(Simulation):
         return Lock(node, NAME, self.lease_ms / 1000, engine="pure", node_timeout=NODE_TIMEOUT, **options)
 
     async def use(self, client: int, task: int) -> None:
-        """Do one transaction after the other; cancel some at random."""
+        """Run transactions one after another, and cancel some at random."""
         rng, world, count = self.rng, self.world, 0
         lock = self.lock(client, renew=rng.random() < 0.3)
         while not self.is_stopping:
@@ -321,7 +321,7 @@ class Ledger(Simulation):
         self.seen["stood still"] += 1
         self.world.now += int(self.rng.choice((0.5, 1.5)) * self.lease_ms * MS)
 
-    # ---- the run ----
+    # ---- running the scenario ----
 
     async def run(self) -> None:
         rng, world = self.rng, self.world

@@ -74,7 +74,7 @@ class Turns(Simulation):
         self.fair_from_ns = 0 if is_fair else NEVER
         self.max_unused, self.free_since_ns = 2.0, 0
         self.holder: int | None = None
-        self.owner: int | None = None  # whose turn it is
+        self.owner: int | None = None  # the client whose turn it is
         self.created = 0  # keys created since the last hold
 
     def on_command(self, peer: Socket, arguments: list[bytes]) -> ErrorReply | None:
@@ -157,7 +157,7 @@ class Turns(Simulation):
                 peer.resume(resets=True)
 
     def lose_messages(self) -> None:
-        """No message and no notification arrives from now on."""
+        """Drop all pub/sub messages and tracking notifications from now on."""
         self.fair_from_ns = NEVER
         for server in self.servers:
             server.pushes = False
@@ -177,7 +177,7 @@ class Turns(Simulation):
         for server in self.servers[len(self.minority) :]:
             self.rng.choice((server.reset_connections, partial(Commands(server), b"DEL", *QUEUE)))()
 
-    # ---- the run ----
+    # ---- running the scenario ----
 
     async def run(self) -> None:
         rng, world, tasks = self.rng, self.world, []

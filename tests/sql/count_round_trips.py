@@ -51,7 +51,7 @@ def cycle(network, actor, lock, seconds):
 
     clock(seconds)
     lock._session_backend.database._wake.set()
-    eventually(lambda: actor.do(lock.left) > 100, TIMEOUT, "it is renewed")
+    eventually(lambda: actor.do(lock.left) > 100, TIMEOUT, "the lease is renewed")
     with network.counting() as release:
         actor.do(lock.release)
     return acquire.round_trips + release.round_trips

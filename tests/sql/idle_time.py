@@ -14,4 +14,4 @@ def stay_idle(lock, clock, seconds):
         database._wake.set()
         return database._thread is None or database._idle_checked_ns >= end_ns
 
-    eventually(has_checked_connections, 20, "the thread has looked at the connections")
+    eventually(has_checked_connections, 20, "the thread has checked the connections")

@@ -132,7 +132,11 @@ def test_a_lease_survives_a_failover_with_synchronous_replication(standby, clock
 
         before = expiry_times()
         clock(TTL / 3 + 1)
-        eventually(lambda: all(end > before[name] for name, end in expiry_times().items()), 20, "renewals")
+        eventually(
+            lambda: all(end > before[name] for name, end in expiry_times().items()),
+            20,
+            "all leases are renewed",
+        )
 
     errors = collect_exit_errors(url, fail_over)
 
@@ -151,7 +155,11 @@ def test_lease_is_renewed_on_open_connection_when_new_connections_reach_a_standb
         box.target = SimpleNamespace(host="127.0.0.1", port=standby.port)
         before = expiry_times()
         clock(TTL / 3 + 1)
-        eventually(lambda: all(end > before[name] for name, end in expiry_times().items()), 10, "renewals")
+        eventually(
+            lambda: all(end > before[name] for name, end in expiry_times().items()),
+            10,
+            "all leases are renewed",
+        )
 
     with Middlebox(SimpleNamespace(host="127.0.0.1", port=standby.primary.port)) as box:
         url = f"postgresql://shop:secret@127.0.0.1:{box.port}/shop?sslmode=disable"

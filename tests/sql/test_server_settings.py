@@ -132,7 +132,9 @@ def test_a_cancelled_wait_for_the_standby_grants_no_lease():
         assert not Lock(primary.url, "job").locked()  # creates the table
         primary.configure("synchronous_standby_names", "absent")
         eventually(
-            lambda: primary.admin("SHOW synchronous_standby_names") == [("absent",)], TIMEOUT, "it is set"
+            lambda: primary.admin("SHOW synchronous_standby_names") == [("absent",)],
+            TIMEOUT,
+            "the setting is applied",
         )
         primary.crash()  # restart, so that all server processes have the setting
         primary.start()

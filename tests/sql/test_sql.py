@@ -161,7 +161,7 @@ def test_a_lock_outlives_its_connections_and_a_fork(database, clock):
         assert os.waitpid(child, 0)[1] == 0
         database.end_sessions()
         clock(11)
-        eventually(lambda: lock.left() > 20, 10, "it is renewed")
+        eventually(lambda: lock.left() > 20, 10, "the lease is renewed")
         assert lock.holder().pid == os.getpid()
     assert not lock.locked()
 

@@ -68,7 +68,7 @@ def test_idle_connection_is_health_checked_after_55_seconds(network, clock):
 def test_call_connection_is_checked_once_after_the_renewal_connection_is_reset(database, network, clock):
     def renew():
         clock(21)
-        eventually(lambda: lock.left() > 50, 20, "it is renewed")
+        eventually(lambda: lock.left() > 50, 20, "the lease is renewed")
 
     with Lock(network.url, "job", 60) as lock:
         call_session = set(database.sessions())

@@ -178,6 +178,10 @@ def test_slow_statement_after_an_idle_period_keeps_its_connection(database, prox
     with ThreadPoolExecutor(1) as pool, timing_check(LockError):
         with stall(database):
             asked = pool.submit(lock.locked)
-            eventually(lambda: (proxy.connections, proxy.open_connections) == (2, 1), 10, "it has looked")
+            eventually(
+                lambda: (proxy.connections, proxy.open_connections) == (2, 1),
+                10,
+                "a second connection was opened and one was closed",
+            )
         assert asked.result() is False
         assert database.sessions() == sessions

@@ -354,7 +354,7 @@ def test_open_reservation_still_counts_after_reset_limits(stock):
     assert stock.take({"chair": 3}, **ANN_WITH_LIMIT) == {"chair": 7}
 
 
-# ---- all of these calls ----
+# ---- properties that all of these calls share ----
 
 
 @pytest.mark.parametrize("was_cancelled_late", [False, True])

@@ -81,7 +81,7 @@ class Contenders(ExitStack):
         contender = self.new(**options).acquire()
         self.wait_for_tickets(before + 1)
         if before:
-            eventually(self._last_has_confirmed, what="it has confirmed its place")
+            eventually(self._last_has_confirmed, what="the new waiter has confirmed its queue entry")
         return contender
 
     def _last_has_confirmed(self):

@@ -175,7 +175,7 @@ class Deployment:
         address = [redbolt.Node.from_url(url).address for url in self.urls]
         return [self.servers[index] for index in sorted(range(len(address)), key=address.__getitem__)]
 
-    # ---- the library's side ----
+    # ---- helpers that use redbolt ----
 
     def lock(
         self, name: str = NAME, timeout: float = 10, classes: Any = None, **options: Any
@@ -197,10 +197,10 @@ class Deployment:
         before = self.ttl_query_count()
         acquiring = lock or self.lock()
         waiting = InBackground(lambda: take_and_release(acquiring, **arguments))
-        eventually(lambda: self.ttl_query_count() > before, what="it listens")
+        eventually(lambda: self.ttl_query_count() > before, what="the waiter listens for notifications")
         return waiting
 
-    # ---- the other client's side ----
+    # ---- helpers that act as another client ----
 
     def take(self, ttl_ms: int | None = 20_000, name: str = NAME, token: str = FOREIGN_TOKEN) -> None:
         """Atomically make the other client the holder, overwriting any current holder."""

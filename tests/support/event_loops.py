@@ -110,7 +110,7 @@ async def _run_and_check(main: Callable[[], Coroutine[Any, Any, T]], limit: floa
         for client in clients:
             client.close()
     for client in clients:
-        assert not client.adapter.watched, f"it is still listened to: {client.adapter.watched}"
+        assert not client.adapter.watched, f"the loop still watches descriptors: {client.adapter.watched}"
         assert not client.adapter.faults, client.adapter.faults
     await assert_idle()
     return result
@@ -121,7 +121,7 @@ async def assert_idle() -> None:
     assert asyncio.all_tasks() == {asyncio.current_task()}
     selector = getattr(asyncio.get_running_loop(), "_selector", None)
     if selector is not None:
-        assert len(selector.get_map()) == 1, "only the loop's own bell is left"
+        assert len(selector.get_map()) == 1, "the loop should watch only its own wake-up socket"
 
 
 def run_and_leave_open(main: Callable[[], Coroutine[Any, Any, T]], loop_kind: str = "asyncio") -> T:
@@ -283,7 +283,7 @@ class LoopRequest:
     def __await__(self) -> Generator[Any, None, Votes]:
         result = yield from self.future.__await__()
         expected = self.votes.verdict == GRANTED if self._is_attempt else None
-        assert result is expected, f"the future says {result}, the votes {expected}"
+        assert result is expected, f"the future's result is {result}, but the votes give {expected}"
         return self.votes
 
 
@@ -357,7 +357,7 @@ class LoopClient:
     def track(
         self, key: bytes = KEY, nodes: int = 1, limit: float = REQUEST_TIMEOUT, channel: bytes = b""
     ) -> None:
-        """Have nodes report the next change of a key."""
+        """Ask the nodes to report the next change of a key."""
         self.connections.track(key, nodes, scaled_ns(limit), channel)
 
     def _quorum_or_majority(self, quorum: int | None) -> int:
@@ -410,5 +410,5 @@ async def await_within(seconds: float, awaitable: Awaitable[T]) -> T:
     result = await awaitable
     took = (now_ns() - started) / 1e9
     with timing_check():
-        assert took < seconds * SLACK, f"it took {took:.3f} s"
+        assert took < seconds * SLACK, f"the call took {took:.3f} s"
     return result

@@ -375,7 +375,7 @@ def finishes_within(seconds: float) -> Iterator[None]:
     def check() -> None:
         took = time.monotonic() - started
         with timing_check():
-            assert took <= seconds, f"it took {took:.3f} s, at most {seconds:.3f} s are allowed"
+            assert took <= seconds, f"the block took {took:.3f} s, but the limit is {seconds:.3f} s"
 
     try:
         yield

@@ -34,7 +34,7 @@ def next_events(tracker: ThreadTracker, count: int = 1, limit: float = 3.0) -> l
     events: list[Event] = []
     while len(events) < count:
         with timing_check():
-            assert now_ns() < until, f"only {events} came"
+            assert now_ns() < until, f"timed out after these events: {events}"
         events += tracker.wait(until)
     return events
 
@@ -58,7 +58,7 @@ def track_key(
         if event[0] == TTL_REPORTED:
             return event
         assert event[0] == NODE_READY
-    raise AssertionError("it was READY twice")
+    raise AssertionError("the tracker reported NODE_READY twice")
 
 
 def can_track(engine: Engine, tracker: ThreadTracker, nodes: int) -> bool:

@@ -43,7 +43,7 @@ class RenewedLease:
 
     def lost(self) -> int:
         """Wait until the lease is lost, and return the reason."""
-        return eventually(lambda: self.renewal.lost, what="it is lost")
+        return eventually(lambda: self.renewal.lost, what="the lease is lost")
 
     def granted(self, times: int) -> None:
         """Wait until the lease was renewed at least ``times`` times."""
@@ -116,7 +116,7 @@ def wait_for_watchdog(engine: Engine) -> None:
 
 def wait_for_replies(engine: Engine, token: bytes = TOKEN) -> None:
     """Wait until no write of this token is pending."""
-    eventually(lambda: not engine.pending(token), what="all is answered")
+    eventually(lambda: not engine.pending(token), what="all writes have been answered")
 
 
 def key_ttl(target: object, key: bytes = KEY) -> float:

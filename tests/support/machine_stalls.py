@@ -57,7 +57,7 @@ class StallMonitor:
             stdout=subprocess.PIPE,
         )
         assert self._monitor.stdout is not None
-        assert self._monitor.stdout.readline() == b"\n", "the witness has not started"
+        assert self._monitor.stdout.readline() == b"\n", "the stall monitor has not started"
 
     def stop(self) -> None:
         """End the monitor process and collect the stalls that it recorded."""

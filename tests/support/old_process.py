@@ -68,7 +68,7 @@ class OldProcess:
 
 
 class _Remote:
-    """Stands in for an object of the other process."""
+    """A proxy for an object in the other process."""
 
     def __init__(self, ask, number):
         self._ask = ask

@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def since(release):
-    """This release and all later ones."""
+    """The given release and all later ones."""
     return RELEASES[RELEASES.index(release) :]
 
 

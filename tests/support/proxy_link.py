@@ -12,7 +12,7 @@ from .resp import ProtocolError, parse_command, reply_length
 
 
 class StreamEvent(Enum):
-    """An event in a flow's queue, between the bytes."""
+    """A connection event that is queued in order with the forwarded bytes."""
 
     END = "the sender has finished"
     RESET = "the connection is reset"

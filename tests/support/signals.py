@@ -2,7 +2,7 @@
 
 
 class Interrupted(BaseException):
-    """Takes the place of KeyboardInterrupt, which would end the test run if no test caught it."""
+    """Replaces KeyboardInterrupt, which would end the test run if no test caught it."""
 
 
 def interrupt(*_: object) -> None:

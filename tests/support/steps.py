@@ -189,7 +189,10 @@ def ignore_rest() -> Step:
 
 
 def handshake(argv: Argv) -> bytes | None:
-    """An ``Answer`` for the handshake of a client; as ``background``, it hides the handshake from scripts."""
+    """Reply to a client's handshake commands, and return None for any other command.
+
+    Pass it as ``ScriptedNode(background=handshake)``, so that the node's scripts need not expect a handshake.
+    """
     name = argv[0].upper()
     if name == b"HELLO":
         protocol = int(argv[1]) if len(argv) > 1 else 2

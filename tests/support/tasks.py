@@ -81,7 +81,9 @@ class AsyncDeployment(Deployment):
         """Wait until a waiter uses notifications: a server has received more than ``ttl_query_count`` TTL
         queries.
         """
-        await eventually_async(lambda: self.ttl_query_count() > ttl_query_count, what="it listens")
+        await eventually_async(
+            lambda: self.ttl_query_count() > ttl_query_count, what="the waiter listens for notifications"
+        )
 
 
 class ProxiedAsyncDeployment(AsyncDeployment, deployments.ProxiedDeployment):
@@ -139,7 +141,9 @@ class HolderTask:
 
     async def wait_until_held(self) -> Lease:
         """Wait until the task holds the lock, and return the lease."""
-        await eventually_async(lambda: self._acquired.is_set() or self.task.done(), what="it holds the lock")
+        await eventually_async(
+            lambda: self._acquired.is_set() or self.task.done(), what="the task holds the lock"
+        )
         if self.task.done():
             self.task.result()
         assert self.lease is not None
@@ -148,7 +152,9 @@ class HolderTask:
     async def wait_until_queued(self, position: int = 1) -> None:
         """Wait until the lock's queue has ``position`` waiters."""
         queue = self.lock._wait_queue
-        await eventually_async(lambda: len(queue.waiters) >= position, what=f"{position} stand in line")
+        await eventually_async(
+            lambda: len(queue.waiters) >= position, what=f"{position} waiters are in the queue"
+        )
 
     def start_release(self) -> Task[bool]:
         """Let the task release the lock, as soon as it holds it."""

@@ -95,7 +95,7 @@ class GuardedData:
         return Block((lock or self.lock()).transaction(*keys, **options))
 
     def ask(self, *argv: str | bytes | int) -> Any:
-        """Run a command on the server by another client."""
+        """Run a command on the server from another client."""
         return raw(self.server, *argv)
 
     def is_free(self, name: str = NAME) -> bool:
@@ -183,7 +183,7 @@ class TransactionQueue:
         before, loop_thread = self.waiting, self._loop_thread
         thread = InBackground(in_thread if loop_thread is None else lambda: loop_thread.do(in_task()))
         if waits:
-            eventually(lambda: self.waiting > before, what="it stands in line")
+            eventually(lambda: self.waiting > before, what="the caller has joined the local queue")
         return thread
 
     def close(self) -> None:

@@ -101,7 +101,7 @@ class Waiters:
         def is_queued() -> bool:
             return bool(set(self.queue.waiters) - before) or not thread.is_alive()
 
-        eventually(is_queued, what="it stands in line")
+        eventually(is_queued, what="the caller has joined the local queue")
         return thread
 
     def join_all(self, numbers: Iterable[int], **arguments: object) -> None:
@@ -116,7 +116,10 @@ class Waiters:
 
     def wait_until_listening(self) -> None:
         """Wait until the first waiter in the queue listens to the servers."""
-        eventually(lambda: self.queue.waiters[0].listener is not None, what="the first one listens")
+        eventually(
+            lambda: self.queue.waiters[0].listener is not None,
+            what="the first waiter listens for notifications",
+        )
 
     def end(self) -> list[bool]:
         """Wait for all threads and check that the queue is empty; returns whether each acquired the lock."""
@@ -237,7 +240,7 @@ class Holder:
         self.token: bytes
         self._may_release, self._held = threading.Event(), threading.Event()
         self.releasing = InBackground(self._work)
-        eventually(self._held.is_set, what="it holds the lock")
+        eventually(self._held.is_set, what="the thread holds the lock")
 
     def _work(self) -> None:
         assert self.lock.acquire(blocking=False)
@@ -271,7 +274,7 @@ class HeldSection:
 
     def inside(self) -> Lease:
         """Wait until a thread holds the lock, and return its lease."""
-        eventually(self._inside.is_set, what="somebody has got the lock")
+        eventually(self._inside.is_set, what="a thread holds the lock")
         return self.lease
 
     def leave(self) -> None:

@@ -142,7 +142,7 @@ def test_key_that_a_caller_only_reads_causes_no_conflict(queue):
 
 
 def test_functions_of_threads_and_coroutines_are_batched_separately(data):
-    """The tasks of one event loop form a batch, and so do threads."""
+    """A task's update runs in an event loop and a thread's update does not, even if they share a queue."""
 
     def in_loop(tx):
         return asyncio._get_running_loop() is not None

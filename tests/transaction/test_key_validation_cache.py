@@ -23,7 +23,7 @@ async def test_cached_keys_are_not_validated_again_for_another_lock(data, monkey
     async with data.block("stock", lock=data.lock("first")) as tx:
         tx["stock"] = 1
 
-    monkeypatch.setattr(DataKeys, "item", lambda *_: pytest.fail("checked again"))
+    monkeypatch.setattr(DataKeys, "item", lambda *_: pytest.fail("the keys were validated again"))
     async with data.block("stock", lock=data.lock("second")) as tx:
         tx["stock"] = int(tx["stock"]) + 1
     assert data.ask("GET", "stock") == b"2"

@@ -204,7 +204,7 @@ def test_a_renewal_that_follows_the_commit_reports_no_loss(data, proxy, clock):
     )
     eventually(lambda: proxy.replies_lost)
     clock(11)
-    eventually(lambda: leases[0].renewal.lost, what="the watchdog misses the token")
+    eventually(lambda: leases[0].renewal.lost, what="the watchdog has found the token missing")
     assert not leases[0].lost.is_set()
     proxy.reset_connections()
     committing.result()
@@ -219,7 +219,7 @@ def test_the_lease_is_renewed_after_a_conflict(queue, clock):
             return
         queue.data.ask("PEXPIRE", NAME, 9_000)
         clock(11)
-        eventually(lambda: queue.data.ask("PTTL", NAME) > 9_000, what="it is renewed")
+        eventually(lambda: queue.data.ask("PTTL", NAME) > 9_000, what="the lease is renewed")
 
     runs = []
     queue.data.ask("SET", "stock", 1)

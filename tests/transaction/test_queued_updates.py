@@ -27,7 +27,10 @@ def test_queued_update_keeps_its_own_timeout(queue, options):
 def test_update_by_the_holder_raises_instead_of_queueing(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
-        monkeypatch.setattr("redbolt._operations.acquire.WaitLoop", lambda *_, **__: pytest.fail("it waits"))
+        monkeypatch.setattr(
+            "redbolt._operations.acquire.WaitLoop",
+            lambda *_, **__: pytest.fail("the holder's update began to wait"),
+        )
         with pytest.raises(LockError, match="this caller already holds"):
             lock.update(count, "n")
     assert ahead.result(30) == 1

@@ -22,7 +22,7 @@ async def test_reading_or_assigning_a_non_string_key_raises_wrongtype(data: Guar
     data.ask("RPUSH", "list", 1)
     with pytest.raises(TransactionError, match=r"cannot read 'list': WRONGTYPE"):
         async with data.block("key", "list"):
-            raise AssertionError("the block does not begin")
+            raise AssertionError("this block must not run")
     assert data.is_free()
     for others in ((), ("more",)):
         with pytest.raises(TransactionError, match=r"wrote nothing.*'list': WRONGTYPE it holds a list"):
@@ -179,7 +179,7 @@ async def test_size_limits_for_reads_and_writes_are_enforced(data: GuardedData) 
                 data.ask("SET", name, "x" * (MAX_BYTES if name == "big" else 9000))
         with pytest.raises(ValueError, match=r"a transaction reads at most 200,000 bytes"):
             async with data.block(names, lock=lock):
-                raise AssertionError("the block does not begin")
+                raise AssertionError("this block must not run")
         assert data.is_free()
     async with data.block() as tx:  # a long list of commands that is still within the limit
         for _ in range(3_500):
@@ -205,7 +205,7 @@ async def test_oversized_replies_raise_although_the_data_is_written(data: Guarde
     assert data.is_free()
 
 
-# ---- the server refuses ----
+# ---- commits that the server refuses ----
 
 
 @in_thread_or_task
@@ -217,7 +217,7 @@ async def test_transaction_raises_if_the_fence_key_has_the_wrong_type(data: Guar
     for _ in range(2):
         with pytest.raises(LockError, match="cannot store the fencing number"):
             async with data.block("key", lock=lock):
-                raise AssertionError("the block does not begin")
+                raise AssertionError("this block must not run")
         eventually(data.is_free, what="the undo, which the caller does not wait for, has arrived")
 
 

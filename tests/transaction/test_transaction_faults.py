@@ -106,7 +106,7 @@ async def test_transaction_raises_nodes_unavailable_while_the_server_is_down(
     proxy.reset_connections()
     with pytest.raises(NodesUnavailable):
         async with data.block("key", lock=lock):
-            raise AssertionError("the block does not begin")
+            raise AssertionError("this block must not run")
     proxy.clear_faults()
     lock = data.lock(node_timeout=NODE_TIMEOUT, blocking_timeout=5)
     async with data.block("key", lock=lock) as tx:

@@ -41,7 +41,7 @@ def test_transaction_raises_lock_timeout_if_the_lock_stays_held(
         for lock, arguments in ((data.lock(), options), (data.lock(**options), {})):
             with pytest.raises(LockTimeout):
                 async with data.block("key", lock=lock, **arguments):
-                    raise AssertionError("the block does not begin")
+                    raise AssertionError("this block must not run")
 
     with queue.first("key") as tx:
         InBackground(lambda: refused(data=data)).result()
@@ -73,7 +73,7 @@ def test_transactions_wait_for_a_holder_in_another_process(data: GuardedData) ->
     add.keys = ("number",)  # type: ignore[attr-defined]
     lock = GuardedData("threads", data.engine_kind, data.server, data.lock_type).lock()
     adding = [InBackground(lambda: _add(lock))]
-    eventually(lambda: lock._wait_queue.waiters, what="it waits")
+    eventually(lambda: lock._wait_queue.waiters, what="the caller has joined the local queue")
     adding += [queue.add(add) for _ in range(3)]
     data.ask("DEL", NAME)
     data.ask("PUBLISH", f"redisson_lock__channel:{{{NAME}}}", 0)
@@ -88,7 +88,7 @@ def _add(lock: Any) -> None:
         tx["number"] = int(tx["number"] or 0) + 1
 
 
-# ---- leases that end ----
+# ---- expired and lost leases ----
 
 
 @in_thread_or_task
@@ -152,11 +152,11 @@ def test_lease_is_renewed_inside_a_transaction_and_its_loss_is_reported(
     with locks[0].transaction("key") as tx:
         following = InBackground(follow)
         queue = locks[0]._wait_queue
-        eventually(lambda: queue.waiters, what="it stands in line")
+        eventually(lambda: queue.waiters, what="the caller has joined the local queue")
         length = key_ttl(data.server, NAME.encode())
         data.ask("PEXPIRE", NAME, 5000)
         clock(RENEWAL_DUE)
-        eventually(lambda: key_ttl(data.server, NAME.encode()) > length - 2, what="it was renewed")
+        eventually(lambda: key_ttl(data.server, NAME.encode()) > length - 2, what="the lease is renewed")
         tx["key"] = "first"
     inside.wait()
     assert data.ask("GET", "key") == b"first"
@@ -198,7 +198,8 @@ def test_waiter_acquires_anew_if_the_holders_lease_is_lost(
             following.append(InBackground(block))
             queue = locks[0]._wait_queue
             eventually(
-                lambda number=number, queue=queue: len(queue.waiters) == number, what="it stands in line"
+                lambda number=number, queue=queue: len(queue.waiters) == number,
+                what="the caller has joined the local queue",
             )
         tx["key"] = "first"
     assert inside.wait(20)
@@ -223,12 +224,12 @@ def test_transaction_that_exceeds_max_hold_writes_nothing(
     with pytest.raises(LockLost), lock.transaction("key") as tx:
         tx["key"] = 1
         clock(31)
-        eventually(lambda: not lock.held, what="it was held for long enough")
+        eventually(lambda: not lock.held, what="the lease has ended at max_hold")
         data.ask("DEL", NAME)
     assert not data.ask("EXISTS", "key")
 
 
-# ---- processes ----
+# ---- forks and several processes ----
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_a_commit_succeeds_although_the_next_holder_reads_a_huge_value(queue) ->
     queue.data.ask("SET", "huge", HUGE)
 
     def reader(tx) -> None:
-        raise AssertionError("it has no data")
+        raise AssertionError("the update ran although its read should have failed")
 
     reader.keys = ("huge",)
     with queue.first("small") as tx:

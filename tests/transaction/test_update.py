@@ -52,7 +52,7 @@ def test_write_refused_by_the_server_does_not_affect_other_callers(queue):
         tx["list"] = "a string"
 
     def unreadable(tx):
-        raise AssertionError("it does not run")
+        raise AssertionError("this update must not run")
 
     unreadable.keys = ("list",)
     queue.data.ask("SET", "stock", 3)

@@ -103,11 +103,11 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
                 round(at - accepted[0], 3) for at in accepted
             ]
             intervals = [later - at for at, later in itertools.pairwise(accepted[1:])]
-            assert max(intervals) - min(intervals) > 0.001, "they are random"
+            assert max(intervals) - min(intervals) > 0.001, "the intervals between connects have no jitter"
             assert load.faults or count > 1
         valkeys[0].start(empty=True)
         started = time.monotonic()
-        eventually(lambda: proxy.open_connections > 0, 1, "it is found soon")
+        eventually(lambda: proxy.open_connections > 0, 1, "the engine reconnects to the restarted node")
         load.wait_for_progress()
         with timing_check():
             assert time.monotonic() - started < 1.5 * SLACK

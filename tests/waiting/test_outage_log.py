@@ -129,7 +129,7 @@ def test_long_outage_logs_one_warning_per_minute() -> None:
     warned = [now for now in range(0, 200) if outage.note_fault(now * SECOND, now * SECOND)]
     assert warned == [1, 61, 121, 181]
     assert outage.end(200 * SECOND)
-    assert not outage.end(200 * SECOND), "one says it"
+    assert not outage.end(200 * SECOND), "the end of an outage should be reported only once"
 
 
 def test_flapping_servers_log_at_most_one_warning_per_minute() -> None:
@@ -139,7 +139,7 @@ def test_flapping_servers_log_at_most_one_warning_per_minute() -> None:
     assert outage.end(3 * SECOND)
     assert [outage.note_fault(now * SECOND, now * SECOND) for now in (10, 12, 14)] == [False] * 3
     assert outage.since_ns == 10 * SECOND
-    assert not outage.end(15 * SECOND), "nobody has heard of that one"
+    assert not outage.end(15 * SECOND), "the end of an outage that was never logged should not be reported"
     assert [outage.note_fault(now * SECOND, now * SECOND) for now in (61, 62)] == [False, True]
 
 

@@ -61,7 +61,7 @@ class WaiterThread:
 
 def let_waiter_idle(proxied: ProxiedAsyncDeployment, seconds: float) -> None:
     """Wait until a waiter listens, and then for this many seconds."""
-    eventually(lambda: proxied.ttl_query_count() > 0, what="it listens")
+    eventually(lambda: proxied.ttl_query_count() > 0, what="the waiter listens for notifications")
     time.sleep(seconds)
 
 
@@ -105,7 +105,7 @@ def test_outage_timeout_restarts_with_each_outage(proxied: ProxiedAsyncDeploymen
         time.sleep(LEASE / 2)
         before = ttl_query_count()
         proxied.clear_faults()
-        eventually(lambda before=before: ttl_query_count() > before, what="it listens again")  # type: ignore[misc]
+        eventually(lambda before=before: ttl_query_count() > before, what="the waiter listens again")  # type: ignore[misc]
         eventually(lambda: lock._wait_queue.outage is None, what="the reply has arrived")
     proxied.free()
     granted, _ = waiting.result()

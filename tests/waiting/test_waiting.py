@@ -76,7 +76,7 @@ def test_waiter_acquires_after_the_lock_changes_holders_several_times(any_deploy
         any_deployment.take(token=f"token {number}")
         eventually(
             lambda ttl_query_count=ttl_query_count: any_deployment.ttl_query_count() > ttl_query_count,
-            what="it listens again",
+            what="the waiter listens for notifications again",
         )  # type: ignore[misc]
     freed = any_deployment.free(publish=False)
     assert waiting.result().at - freed < MAX_WAKE_DELAY
@@ -302,7 +302,7 @@ def test_waiter_falls_back_if_the_user_lacks_the_tracking_permission(
                 InBackground(forced.acquire).result()
 
 
-# ---- work while waiting ----
+# ---- commands and CPU time used while waiting ----
 
 
 @pytest.mark.slow

@@ -170,7 +170,7 @@ def test_other_waiters_acquire_if_a_thread_is_interrupted_at_its_grant(
         if number == 0 or not local_queue:
             eventually(
                 lambda ttl_query_count=ttl_query_count: held_deployment.ttl_query_count() > ttl_query_count,
-                what="it listens",
+                what="the waiter listens for notifications",
             )  # type: ignore[misc]
     victims += waiting if not local_queue else waiting[:1]
     freed = held_deployment.free()

@@ -81,7 +81,7 @@ def test_holder_reconnects_while_dns_is_down(middlebox, monkeypatch):
     with zookeeper.Lock(f"zk://zoo.invalid:{middlebox.port}", "named", SESSION_TIMEOUT) as lock:
         is_down.set()
         lock._shared_session._disconnect()
-        eventually(lambda: len(middlebox.accepted) == 2, 10, "it reconnects")
+        eventually(lambda: len(middlebox.accepted) == 2, 10, "the client reconnects")
         assert lock.owned()
 
 

@@ -35,7 +35,7 @@ def proxied(engine_kind: str, valkeys: LocalNodes) -> Iterator[ProxiedAsyncDeplo
 
 
 async def assert_no_pending_cancel() -> None:
-    """Check that no cancellation of this task is left."""
+    """Check that this task has no pending cancellation request."""
     assert this_task().cancelling() == 0
     for _ in range(3):
         await asyncio.sleep(0)
@@ -72,21 +72,21 @@ async def test_guard_raises_on_entry_if_the_lock_is_taken_or_lost_or_the_guard_i
     plain_deployment.take()
     with pytest.raises(LockTimeout, match="held by somebody else"):
         async with lock.guard():
-            raise AssertionError("the lock is taken")
+            raise AssertionError("the guard was entered although another client holds the lock")
     plain_deployment.free()
     guard = lock.guard()
     async with guard:
         with pytest.raises(RuntimeError, match="used once"):
             async with guard:
-                raise AssertionError("it is in use")
+                raise AssertionError("the guard was entered again inside its own block")
     with pytest.raises(RuntimeError, match="used once"):
         async with guard:
-            raise AssertionError("it was in use")
+            raise AssertionError("the guard was entered again after its block had ended")
     await lock.acquire()
     clock(11)
     with pytest.raises(LockLost, match=RAN_OUT):
         async with lock.guard():
-            raise AssertionError("it is lost")
+            raise AssertionError("the guard was entered although the lock is lost")
     await assert_no_pending_cancel()
 
 
@@ -302,7 +302,7 @@ async def test_external_cancel_propagates_if_the_guard_cancels_in_the_same_itera
         await task
     assert guard_cancelled == [True]
     assert task.cancelled()
-    assert task.cancelling() == 1, "that of the others; its own is taken back"
+    assert task.cancelling() == 1, "only the guard's own cancellation should have been withdrawn"
     assert_no_keys_left(plain_deployment.servers)
 
 

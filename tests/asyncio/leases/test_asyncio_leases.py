@@ -16,7 +16,7 @@ from tests.support.event_loops import eventually_async, run_loop_iterations
 from tests.support.renewed_locks import key_ttls_ms, lease_of, renewal_count, shorten_ttl, wait_for_renewal
 from tests.support.tasks import AsyncDeployment, delete_lock_key, in_tasks, wait_for_all_nodes
 
-# ---- renewal, and its end ----
+# ---- renewal ----
 
 
 @pytest.mark.parametrize("keeps_task", [True, False], ids=["kept", "forgotten"])

@@ -147,7 +147,7 @@ async def test_tasks_and_threads_exclude_one_another(
     assert_no_keys_left(async_deployment.servers)
 
 
-# ---- reentrant ----
+# ---- reentrant locks ----
 
 
 @in_tasks

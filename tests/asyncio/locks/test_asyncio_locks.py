@@ -138,7 +138,7 @@ async def test_release_raises_release_unconfirmed_when_the_node_timeout_expires(
         await releasing
     with timing_check():
         assert time.monotonic() - started < 0.7 * SLACK, (
-            "at once, and not when the loop looks at the clock anyway"
+            "the release did not time out promptly after the clock jumped"
         )
     proxied.clear_faults()
     await _retry_release(lock)
@@ -158,7 +158,7 @@ async def test_wrong_password_raises_setup_error(engine_kind: str, valkeys: Loca
                     await call()
 
 
-# ---- locks by key ----
+# ---- Locker: locks by key and token ----
 
 
 @in_tasks

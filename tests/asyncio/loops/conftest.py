@@ -18,7 +18,7 @@ from tests.support.proxy import FaultProxy
     params=[("asyncio", 1), ("asyncio", 5), ("uvloop", 1)], ids=["Lock", "RedLock", "Lock-uvloop"]
 )
 def loop_and_node_count(request: pytest.FixtureRequest) -> tuple[str, int]:
-    """The kind of loop, and the number of servers."""
+    """The event loop implementation, and the number of servers."""
     loop_and_node_count: tuple[str, int] = request.param
     return loop_and_node_count
 

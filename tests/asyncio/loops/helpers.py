@@ -40,7 +40,7 @@ def keys(urls: Sequence[str]) -> set[bytes]:
 
 
 def connections(urls: Sequence[str]) -> int:
-    """The number of clients of the servers."""
+    """The number of client connections to the servers."""
     return sum(int(raw(url, "INFO", "clients")["connected_clients"]) for url in urls)
 
 

@@ -161,7 +161,7 @@ def test_close_retires_connections(
         if len(urls) == 1 and close is _async_close:
             watchdog_connections = 1  # the async close leaves the watchdog's connection open
         await eventually_async(
-            lambda: connections(urls) <= before + watchdog_connections, what="they are closed"
+            lambda: connections(urls) <= before + watchdog_connections, what="the connections are closed"
         )
         async with make_lock(urls, engine_kind):
             pass
@@ -183,7 +183,7 @@ def test_close_retires_connections_after_the_loop_has_moved_to_another_thread(en
         assert connections(urls) > before
 
         loop.run_until_complete(redbolt.asyncio.close())
-        eventually(lambda: connections(urls) <= before, NODE_TIMEOUT, "they are closed")
+        eventually(lambda: connections(urls) <= before, NODE_TIMEOUT, "the connections are closed")
 
 
 def test_loops_in_other_threads_keep_locking_through_repeated_closes(

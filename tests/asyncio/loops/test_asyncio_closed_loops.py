@@ -199,7 +199,7 @@ def test_lock_held_in_a_closed_loop_is_released_or_expires(engine_kind, loop_kin
         await eventually_async(lambda: is_held == [True])
 
     run_and_close_loop(state, loop_kind)
-    eventually(lambda: not keys(urls), 5, "it is given back, or ends with its lease")
+    eventually(lambda: not keys(urls), 5, "the lock is released or has expired")
 
 
 @pytest.mark.parametrize("thread_local", [True, False])
@@ -224,7 +224,7 @@ def test_a_block_in_a_generator_outlives_the_task_that_began_it(
     assert_no_keys_left(urls)
 
 
-# ---- programs ----
+# ---- process exit and forks ----
 
 
 EXIT_MODES = {

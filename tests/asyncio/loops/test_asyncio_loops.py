@@ -46,7 +46,7 @@ def test_lock_left_held_by_a_previous_loop_is_acquired_after_it_expires(
     for _ in range(3):
         run(take(), loop_kind)
     # A holder that never releases leaves a queue entry behind, which expires later.
-    eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "it ends with its lease")
+    eventually(lambda: all(b"redbolt_queue" in key for key in keys(urls)), 2, "the lock has expired")
 
 
 @pytest.mark.slow
@@ -61,7 +61,7 @@ def test_renewal_stops_with_a_warning_when_the_holders_loop_ends(
         assert lock.held
 
     run(take(), loop_kind)
-    eventually(lambda: not keys(urls), 5, "it ends with its lease")
+    eventually(lambda: not keys(urls), 5, "the lock has expired")
 
     [warning] = caplog.messages
     assert "is no longer renewed: the task that holds it has ended" in warning
@@ -133,8 +133,8 @@ def test_many_sequential_loops_leak_no_descriptors_threads_or_memory(
     first = rounds(30)
     last = rounds(70)
     assert last[1] <= max(first[1], before[1] + 1)
-    assert last[2] - first[2] < 150, "there are more and more objects"
-    assert last[3] - first[3] < 2 << 20, "it needs more and more memory"
+    assert last[2] - first[2] < 150, "the number of objects keeps growing"
+    assert last[3] - first[3] < 2 << 20, "memory usage keeps growing"
     assert_no_keys_left(urls)
 
 

@@ -109,7 +109,7 @@ class Run:
         if self.uses_redbolt and self.case.call == "acquire" and result is not True:
             eventually(self.is_released, 10, "the failed acquire is undone")
         if self.uses_redbolt and self.case.awaits_release:
-            eventually(self.is_released, 10, "the failed release is carried out")
+            eventually(self.is_released, 10, "the failed release has taken effect")
         holder = self.holder()
         if is_in_doubt and self.case.call == "release":  # the release may still be executed at any time
             return Record(before, result, holder, [])

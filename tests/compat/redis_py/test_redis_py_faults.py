@@ -139,7 +139,7 @@ def test_an_acquire_whose_reply_was_lost_leaves_no_key(
         with timing_check():
             assert proxy.replies_lost == 1
         proxy.clear_faults()
-        eventually(lambda: not raw(valkey, "EXISTS", "name"), 5, "the try was taken back")
+        eventually(lambda: not raw(valkey, "EXISTS", "name"), 5, "the attempt is undone")
         redbolt.close()
 
 
@@ -277,7 +277,7 @@ def test_interrupted_acquire_does_not_undo_an_earlier_hold_with_the_same_token(
         InterruptedLock(client, "name", engine=engine_kind).acquire(token="own")
     client.set("marker", "token")
     holder._lock_engine.undo(b"marker", b"token")  # a marker, queued after any undo of the acquire
-    eventually(lambda: not client.exists("marker"), 5, "the queue was worked off")
+    eventually(lambda: not client.exists("marker"), 5, "all queued undos have been executed")
     assert holder.owned()
     holder.release()
 

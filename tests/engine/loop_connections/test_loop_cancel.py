@@ -239,5 +239,5 @@ def test_cancelling_after_the_loop_or_its_connections_are_closed_deletes_the_key
         run_and_leave_open(main, loop_kind)
         ((client, request),) = leftovers
         client.cancel(request)
-    eventually(lambda: not raw(valkey, "EXISTS", KEY), 2, "it is taken back")
+    eventually(lambda: not raw(valkey, "EXISTS", KEY), 2, "the attempt is undone")
     leftovers[0][0].close()

@@ -339,7 +339,7 @@ async def test_a_cancelled_release_still_falls_back_to_the_next_variant(engine_o
         close_client_and_engine(client)
 
 
-# ---- limits ----
+# ---- argument limits, and use after close ----
 
 
 @pytest.mark.parametrize(

@@ -375,7 +375,7 @@ async def test_extend_does_not_fall_back_to_another_variant_after_a_hand_off(eng
             for command in node.received()
             if command.argv[-1] == b"10000" and b"new" not in command.argv
         ]
-        assert len(extensions) == 2, "the first try, and the extension as it was asked for"
+        assert len(extensions) == 2, "expected the extension to be sent twice, in the requested variant"
         close_client_and_engine(client)
 
 

@@ -44,4 +44,4 @@ class LoopHeartbeat:
         if error == (None, None, None):
             longest = max(self._stalls.elapsed_without_stalls(*span) for span in pairwise(self._beats))
             with timing_check():
-                assert longest < self._max_stall, f"the loop stood still for {longest:.3f} s"
+                assert longest < self._max_stall, f"the event loop was blocked for {longest:.3f} s"

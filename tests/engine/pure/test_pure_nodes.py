@@ -72,7 +72,7 @@ def test_the_watchdog_sleeps_while_nothing_is_outstanding(
         send_request(engine, RELEASE, votes.token, limit=0.05)
     spent = time.monotonic() - started
     with timing_check():
-        assert len(wake_ups) <= spent / 0.05 + 3, "once per node limit is enough"
+        assert len(wake_ups) <= spent / 0.05 + 3, "the watchdog woke more than once per node timeout"
     eventually(lambda: WATCHDOG._next_due() == NEVER)
     wake_ups.clear()
     time.sleep(0.15)

@@ -173,7 +173,7 @@ def test_a_loss_is_reported_before_the_validity_ends(
     assert assert_no_errors()
     if mode == "deleted":
         with lock:
-            assert lost.is_set(), "it is that of the first lease"
+            assert lost.is_set(), "the first lease's `lost` event should stay set"
             assert not lock.lost.is_set()
     if mode == "somebody else's":
         assert (
@@ -447,7 +447,7 @@ def test_unrenewed_lease_is_lost_when_its_validity_ends(
     lock.acquire()
     lease, until = lease_of(lock), lease_of(lock).valid_until_ns
     waiting = InBackground(lambda: (lease.lost.wait(), now_ns()))
-    eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="it has the key, also if it was slow")
+    eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="the first server has the key")
     with Monitor(deployment.servers[0]) as monitor:
         clock(VALIDITY - 0.5)
         with timing_check():
@@ -623,7 +623,7 @@ def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: ProxiedDepl
     for proxy in deployment.proxies:
         proxy.hold("down")
     clock(10.1)
-    eventually(lambda: has_full_ttl(deployment), what="the servers have run it")
+    eventually(lambda: has_full_ttl(deployment), what="the servers have executed the renewal")
     assert lock.held
     clock(VALIDITY - 10.1 - 3.4)  # passes the renewal deadline, an eighth of the TTL before expiry
     assert on_lost.single_call() == (lease, UNANSWERED)

@@ -29,7 +29,7 @@ from tests.support.timing_checks import timing_check
 
 LEASE = 0.3 * SLACK
 CONTENDER_TTL_MS = 10_000
-"""The TTL of the contender's key."""
+"""The TTL of the key that the contender writes."""
 
 
 def read_line(process: subprocess.Popen[str]) -> str:
@@ -38,7 +38,7 @@ def read_line(process: subprocess.Popen[str]) -> str:
     text = process.stdout.readline()
     if not text:
         output, errors = process.communicate()
-        raise failure(f"it has ended:\n{output}{errors}", process.returncode, errors)
+        raise failure(f"the program has exited:\n{output}{errors}", process.returncode, errors)
     return text.strip()
 
 

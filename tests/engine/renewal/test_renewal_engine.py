@@ -116,7 +116,7 @@ def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock
     first.renewed(1)
     soon.renewed(1)
     assert soon.renewal.started_ns < soon.votes.started_ns + 10 * SECOND_NS + 3 * SECOND_NS // 10, (
-        "it did not wait"
+        "the renewal did not join the earlier batch"
     )
     wait_for_watchdog(engine)
     assert later.renewal.renewed == 0
@@ -173,7 +173,7 @@ def test_renewal_succeeds_after_script_flush(
     assert lease.renewal.failed == 0
 
 
-# ---- what the holder can do ----
+# ---- stopping, pausing and shortening a lease ----
 
 
 def test_a_stopped_lease_is_not_renewed_and_not_lost(
@@ -254,7 +254,7 @@ def test_lease_marked_lost_by_its_holder_stays_lost_and_is_not_renewed(
     renewal = lease.renewal
     renewal.lose(GONE)
     assert (renewal.lost, renewal.valid_until_ns, lease.is_notified()) == (GONE, 0, True)
-    renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)  # does not restore the validity
+    renewal.note(_clock.now_ns(), 30_000, _clock.now_ns() + 29 * SECOND_NS)  # the lease stays lost
     assert (renewal.lost, renewal.valid_until_ns) == (GONE, 0)
     with Monitor(valkey) as monitor:
         clock(RENEWAL_DUE)
@@ -386,7 +386,9 @@ def test_closing_the_engine_during_a_renewal_loses_the_lease_and_leaks_nothing(
     assert lease.lost() == UNANSWERED
     assert not one_node_engine.in_use
     eventually(lambda: not one_node_engine._pool.connections, what="all connections are closed")
-    eventually(lambda: not one_node_engine._pool.scheduler.has_leases(), what="the watchdog may end")
+    eventually(
+        lambda: not one_node_engine._pool.scheduler.has_leases(), what="the watchdog has no leases left"
+    )
 
 
 def test_idle_connections_are_closed(engine: Engine, clock: Clock) -> None:

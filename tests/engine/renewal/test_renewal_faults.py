@@ -49,7 +49,7 @@ def proxies(valkeys: LocalNodes) -> Iterator[list[FaultProxy]]:
 
 def assert_renewed_everywhere(valkeys: LocalNodes, token: bytes = TOKEN, key: bytes = KEY) -> None:
     """Wait until all servers have the token, and check that its TTL is about a whole lease."""
-    eventually(lambda: stored_tokens(valkeys, key) == [token] * 5, what="the token is everywhere")
+    eventually(lambda: stored_tokens(valkeys, key) == [token] * 5, what="all servers have the token")
     assert [key_ttl(node, key) > MIN_RENEWED_TTL for node in valkeys] == [True] * 5
 
 
@@ -143,7 +143,7 @@ def test_renewals_succeed_while_a_minority_of_nodes_is_down(
     assert (lease.renewal.lost, lease.renewal.failed) == (0, 0)
     for node in failing_nodes:
         node.start(empty=True) if how == "killed" else node.resume()
-    eventually(lambda: engine.unavailable() == 0, what="they are looked for while leases are kept")
+    eventually(lambda: engine.unavailable() == 0, what="the watchdog has reconnected to the failed nodes")
     clock(RENEWAL_DUE)
     lease.renewed(6)
     assert_renewed_everywhere(valkeys)
@@ -248,7 +248,8 @@ def test_lease_is_lost_when_a_quorum_of_nodes_lacks_the_token(
     assert (lease.renewal.valid_until_ns, lease.renewal.renewed) == (0, 0)
     rest = b"foreign" if how == "foreign" else None
     eventually(
-        lambda: stored_tokens(valkeys) == [rest, None, rest, None, rest], what="what was left is deleted"
+        lambda: stored_tokens(valkeys) == [rest, None, rest, None, rest],
+        what="the remaining tokens are deleted",
     )
     wait_for_replies(engine)
     clock(RENEWAL_DUE)
@@ -313,7 +314,7 @@ def test_loss_is_reported_before_expiry_when_all_nodes_are_unreachable(
     too_late_ns = renewal_deadline_ns(end_ns, round(LEASE * 1000), int(REQUEST_TIMEOUT * SLACK * SECOND_NS))
     clock((too_late_ns - _clock.now_ns()) / 1e9)
     assert lease.lost() == UNANSWERED
-    assert _clock.now_ns() < end_ns, "it is told before validity ends"
+    assert _clock.now_ns() < end_ns, "the loss was not reported before the validity ended"
     eventually(lease.is_notified)
     assert renewal.valid_until_ns == 0
     failed = renewal.failed
@@ -462,7 +463,7 @@ def test_a_token_restored_late_gets_the_remaining_ttl(engine_of, clock: Clock) -
         lease.granted(2)
         eventually(lambda: len(late.received("SET")) == 4, what="the late node has the renewal")
         clock(3.5 * SLACK)
-        eventually(lambda: not lease.renewal.busy, what="its time is over")
+        eventually(lambda: not lease.renewal.busy, what="the renewal request has timed out")
         proceed.set()
         wait_for_replies(engine)
         assert len(late.received("SET")) == 4

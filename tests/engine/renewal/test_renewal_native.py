@@ -159,7 +159,7 @@ def test_watchdog_is_woken_only_if_a_renewal_becomes_the_earliest_due(valkeys: L
     # Fewer than one wake-up per 100 iterations. The watchdog has other work too, more on a slow machine.
     assert sum(map(voluntary_switches, threads)) - started < 300
     overdue = engine.renew(*arguments, Grant(31, now - 29 * SECOND_NS, now + SECOND_NS), NEVER)
-    eventually(lambda: overdue.failed or overdue.lost, what="one that is due now is seen to at once")
+    eventually(lambda: overdue.failed or overdue.lost, what="the overdue renewal has been attempted")
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
 
@@ -421,11 +421,11 @@ def test_stopped_renewals_never_write_after_the_release_under_load(valkeys: Loca
         elif name == "EVAL":  # a delete that follows a renewal
             dropped.add(arguments[-1])
         elif name == "SET":
-            assert token not in dropped, "a write of the token behind its release"
+            assert token not in dropped, "a token was written after its release"
             restores += "NX" in arguments
             renewals += "IFEQ" in arguments
     assert dropped >= stopped
-    assert restores > 1000 < renewals  # the 1000 attempts also use NX
+    assert restores > 1000 < renewals  # the first 1000 NX writes are attempts
     assert [lease.renewal.lost for lease in others] == [0] * len(others)
     for lease in others:
         lease.renewal.stop()
@@ -495,14 +495,14 @@ def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalN
     valkeys[1].pause()
     clock(RENEWAL_DUE)
     lease.renewed(1)
-    eventually(lambda: engine.unavailable() == 0b10, what="it is suspect")
+    eventually(lambda: engine.unavailable() == 0b10, what="the paused node is marked as unavailable")
     clock(8)
     valkeys[1].resume()
-    eventually(lambda: engine.unavailable() == 0, what="it is back")
+    eventually(lambda: engine.unavailable() == 0, what="the resumed node is available again")
     assert lease.renewal.lost == 0
 
 
-# ---- arguments, and signals ----
+# ---- invalid arguments, and signals ----
 
 
 @pytest.mark.parametrize(

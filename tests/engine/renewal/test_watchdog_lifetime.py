@@ -32,7 +32,7 @@ def test_watchdog_exits_soon_after_the_last_lease_is_released(engine_kind: str, 
             eventually(lambda: len(watchdog_thread_ids(engine_kind)) == 1)
             time.sleep(1.2)  # the watchdog keeps running while there is a lease to renew
             assert len(watchdog_thread_ids(engine_kind)) == 1
-        eventually(lambda: not watchdog_thread_ids(engine_kind), 3, "it ends")
+        eventually(lambda: not watchdog_thread_ids(engine_kind), 3, "the watchdog ends")
 
 
 @pytest.mark.slow
@@ -60,7 +60,7 @@ def test_close_stops_renewals_and_then_the_watchdog_thread(engine_kind: str, val
         assert loss_reported.wait(2 * SLACK)
     assert not lock.held
     assert lock.lease is None or lock.lease.lost_reason
-    eventually(lambda: not watchdog_thread_ids(engine_kind), 0.9, "it ends at once")
+    eventually(lambda: not watchdog_thread_ids(engine_kind), 0.9, "the watchdog ends at once")
     assert raw(valkey, "PTTL", "name") > 0  # close() leaves the key to expire
     with redbolt.Lock(valkey.url, "another", engine=engine_kind) as again:
         assert again.held
@@ -80,7 +80,7 @@ def test_the_watchdog_sends_pending_undos_before_it_ends(engine_kind: str, valke
     finally:
         valkey.resume()
     eventually(lambda: raw(valkey, "EXISTS", "name") == 0)
-    eventually(lambda: not watchdog_thread_ids(engine_kind), 20, "it ends")
+    eventually(lambda: not watchdog_thread_ids(engine_kind), 20, "the watchdog ends")
 
 
 @needs_proc

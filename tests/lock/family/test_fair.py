@@ -212,7 +212,7 @@ def test_hundred_waiters_in_ten_processes_are_served_in_order(engine_kind: str, 
         released = time.monotonic()
         lock.release()
         served = [position for position, number in enumerate(order) if number]
-        eventually(lambda: raw(valkey, "LLEN", "order") == len(served), 20, "all were served")
+        eventually(lambda: raw(valkey, "LLEN", "order") == len(served), 20, "all waiters have acquired")
         assert [int(position) for position in raw(valkey, "LRANGE", "order", 0, -1)] == served
         print(f"{time.monotonic() - released:.1f} s")
         assert time.monotonic() - released < 3 + 7 * SLACK

@@ -26,7 +26,7 @@ def count(request: pytest.FixtureRequest) -> int:
 
 @pytest.fixture
 def servers(valkeys: LocalNodes, count: int) -> list[LocalNode]:
-    """The first ``count`` servers."""
+    """The first ``count`` test servers."""
     return list(valkeys)[:count]
 
 

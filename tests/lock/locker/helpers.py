@@ -123,7 +123,7 @@ def expect_ttl(servers: Sequence[LocalNode], ttl_ms: int, key: str = "key") -> N
         assert all(ttl_ms * 0.6 < ttl <= ttl_ms for ttl in ttls), f"{ttls} ms"
         return True
 
-    eventually(check, 3, f"the key lives on for {ttl_ms} ms")
+    eventually(check, 3, f"the key's TTL is {ttl_ms} ms")
 
 
 def addresses(servers: Sequence[LocalNode]) -> set[str]:

@@ -126,7 +126,7 @@ def test_unconfirmed_release_can_be_retried(style, engine_kind: str, servers: li
             raise AssertionError(error) from error
         return True
 
-    eventually(retry_release, 3, "it is confirmed")
+    eventually(retry_release, 3, "the release is confirmed")
     expect_all_reply(servers, 0, "DBSIZE")
     assert locks.release("key", token) is False
 
@@ -170,7 +170,7 @@ def test_extend_returns_false_if_the_reply_arrives_after_the_ttl(style, engine_k
         for _ in range(2):
             locks.extend(WARM_UP_KEY.decode(), "token", 1_000)
         assert locks.extend("key", "token", 1_000) is False
-        eventually(lambda: node.received("EVAL"), what="it is taken back")
+        eventually(lambda: node.received("EVAL"), what="the extension is undone")
         assert node.received("EVAL")[0].argv[2:] == (b"1", b"key", b"token")
         assert locks.extend("key", "token", 3_000) is True
         assert len(node.received("EVAL")) == 1

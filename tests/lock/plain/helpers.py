@@ -73,7 +73,7 @@ class LockServers:
             assert 2 * len(fitting) > len(ttls), f"{ttls} ms"
             return True
 
-        eventually(check, 1, f"the key lives on for {min_seconds} to {max_seconds} s")
+        eventually(check, 1, f"the key's TTL is {min_seconds} to {max_seconds} s")
 
 
 def retry_until_available(operation: Callable[[], object]) -> None:

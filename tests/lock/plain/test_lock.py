@@ -107,7 +107,7 @@ def test_key_always_has_ttl_during_acquire_and_extend(engine_kind: str, node: Lo
     with ThreadPoolExecutor(1) as pool:
         watching = pool.submit(watch)
         try:
-            eventually(lambda: False in seen, what="it has seen the key absent")
+            eventually(lambda: False in seen, what="the watcher has seen that the key is absent")
             cycles = 0
             while (cycles := cycles + 1) <= 200 or not (True in seen or watching.done()):
                 with lock:

@@ -20,7 +20,7 @@ from tests.support.proxy import FaultProxy
 from tests.support.scripted_node import ScriptedNode
 from tests.support.timing_checks import timing_check
 
-# ---- local state, and queries ----
+# ---- local state, and queries to the servers ----
 
 
 @each_api
@@ -201,7 +201,7 @@ def test_shorter_of_old_and_new_validity_applies_while_extend_is_in_flight(
         up = proxy.bytes_up
         proxy.hold("down")
         extending = background.submit(lock.extend, seconds, True)
-        eventually(lambda: proxy.bytes_up > up, what="the command is under way")
+        eventually(lambda: proxy.bytes_up > up, what="the command has reached the proxy")
         assert min_seconds < lock.left() <= max_seconds
         proxy.clear_faults()
         assert extending.result(2 * SLACK) is True
@@ -210,7 +210,7 @@ def test_shorter_of_old_and_new_validity_applies_while_extend_is_in_flight(
         redbolt.close()
 
 
-# ---- with ----
+# ---- `with` blocks ----
 
 TIMEOUT_MESSAGE = "timed out waiting for lock 'name'"
 LOSSES = {"deleted": "lost", "ran out": "lost", "released": "not held by this caller"}

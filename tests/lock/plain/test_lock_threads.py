@@ -110,7 +110,7 @@ def test_failed_acquire_keeps_other_threads_lease_if_thread_local_is_false(
 
     started = time.monotonic()
     waiting = background.submit(wait)
-    eventually(lambda: servers.refusals(), what="it was refused once")
+    eventually(lambda: servers.refusals(), what="the waiter's attempt was refused")
     lock.release()
     lock.acquire(blocking=False)  # this lease is newer than the lease that the waiter saw
     with timing_check():  # else the waiter's last try may have found the lock free

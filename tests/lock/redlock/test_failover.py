@@ -104,7 +104,7 @@ def test_renewed_lock_survives_failover(make, endpoint: PrimaryEndpoint) -> None
     assert lock.acquire(blocking=False)
     lease = lock.lease
     eventually(
-        lambda: lease.renewal.renewed >= 1, what="its first renewal has opened the connection for renewals"
+        lambda: lease.renewal.renewed >= 1, what="the first renewal has opened the watchdog's connection"
     )
     endpoint.fail_over(NAME)
     renewed = lease.renewal.renewed
@@ -121,7 +121,7 @@ def test_tracking_waiter_acquires_lock_on_new_primary(make, endpoint: PrimaryEnd
         raw(server, "SET", NAME, "somebody else's", "PX", int(1500 * SLACK))
     lock = make(endpoint.url, blocking_timeout=20 * SLACK)
     waiting = InBackground(lambda: lock.acquire())
-    eventually(lambda: tracking_clients(endpoint.old), what="it listens")
+    eventually(lambda: tracking_clients(endpoint.old), what="the waiter has enabled tracking")
     endpoint.fail_over()
     assert waiting.result(10)
     assert raw(endpoint.new, "GET", NAME) not in (None, b"somebody else's")

@@ -75,7 +75,7 @@ def named_lock(engine_kind: str, actors: Actors, servers: list[LocalNode]) -> Re
     return actors.classes.RedLock(urls_of(servers), "name", 10, node_timeout=NODE_TIMEOUT, engine=engine_kind)
 
 
-# ---- the mapping ----
+# ---- the mapping that lock() returns ----
 
 
 @each_api_and_loop
@@ -155,7 +155,7 @@ def test_lock_granted_after_validity_expired_raises_and_is_undone(
         )
         with pytest.raises(NodesUnavailable, match="no validity was left"):
             manager.lock("order:1", 1_000)
-        eventually(lambda: node.received("EVAL"), what="it is taken back")
+        eventually(lambda: node.received("EVAL"), what="the late grant is undone")
         assert node.received("EVAL")[0].argv[3:] == (b"order:1", node.received("SET")[0].argv[2])
 
 
@@ -289,7 +289,7 @@ def test_clients_may_be_any_iterable_of_nodes(engine_kind: str, valkeys: LocalNo
     assert manager.lock("order:1", 30_000)["validity"]
 
 
-# ---- without a name ----
+# ---- a RedLock without a name ----
 
 
 @each_api
@@ -335,7 +335,7 @@ def test_empty_name_is_rejected(engine_kind: str, unused_node: ScriptedNode) -> 
         assert "name" in error_message(ValueError, RedLock, [unused_node.url], name, engine=engine_kind)
 
 
-# ---- with a name: both styles side by side ----
+# ---- a RedLock with a name: acquire() mixed with the manager methods ----
 
 
 def test_acquire_and_manager_lock_on_same_name_exclude_each_other(

@@ -191,7 +191,7 @@ def test_blocking_acquire_under_fault_retries_until_blocking_timeout(faulty_node
 @pytest.mark.parametrize("faulty_nodes", ["all five"], indirect=True)
 @pytest.mark.parametrize("fault", ["lost"], indirect=True)
 def test_blocking_acquire_succeeds_after_lost_reply(faulty_nodes: FaultyNodes) -> None:
-    """A connection without replies is replaced after a second."""
+    """A connection that gets no replies is replaced after a second."""
     lock = faulty_nodes.lock(NAME, blocking=True, blocking_timeout=5, sleep=0.01)
     faulty_nodes.start_fault()
     with timing_check(LockLost):

@@ -67,7 +67,7 @@ def test_restart_with_data_loss_allows_two_holders_only_without_restart_grace(
             assert not (second_acquired and held)
 
         with timing_check(LockLost):
-            assert held, "the machine is too slow to tell"
+            assert held, "the first lease ended too early for the check: the machine is too slow"
             if grace is None:
                 assert second_acquired
             else:

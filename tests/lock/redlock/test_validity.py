@@ -123,7 +123,7 @@ def test_retry_of_unconfirmed_release_raises_lock_lost_only_after_lease_expires(
     for later, error in ((0.0, None), (60.0, LockLost)):
         name = f"name {later}"
         lock = faulty_nodes.lock(name, timeout=10, node_timeout=SHORT_NODE_TIMEOUT)
-        eventually(lock.acquire, what="the nodes are well again")
+        eventually(lock.acquire, what="the nodes have recovered")
         faulty_nodes.start_fault()
         with pytest.raises(ReleaseUnconfirmed):
             lock.release()
@@ -222,7 +222,8 @@ def test_timed_out_acquire_is_undone_when_paused_node_resumes(
                 lock.acquire()
             faulty_nodes.clear_faults()
             eventually(
-                lambda: all(set_call_count(server) == 1 for server in woken), what="they have run the try"
+                lambda: all(set_call_count(server) == 1 for server in woken),
+                what="the resumed servers have run the attempt",
             )
             eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
 

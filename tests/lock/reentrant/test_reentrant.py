@@ -164,7 +164,7 @@ def test_lock_of_dead_thread_stays_held_until_key_expires(lock_server: LockServe
     assert [got for _, got in seen] == [True] + [False] * (len(seen) - 1)
     assert lock_server.counts() == [1]
     lock_server.ask("PEXPIRE", "name", 1)
-    eventually(lambda: lock.acquire(blocking=False), 1, "its lease has ended")
+    eventually(lambda: lock.acquire(blocking=False), 1, "the ended thread's lease has expired")
     assert lock_server.holders() == {owner_of(lock): b"1"}
     lock.release()
 
@@ -232,7 +232,7 @@ def test_partial_release_restarts_lease(lock_server: LockServer, clock: Callable
     assert lock.left() == 0.0
 
 
-# ---- local state, and queries ----
+# ---- local state, and queries to the server ----
 
 
 @each_api
@@ -315,7 +315,7 @@ def test_lock_is_lost_when_validity_expires_even_if_key_exists(
     with pytest.raises(LockLost):
         lock.release()  # a partial release of a lease that has ended
     assert lock.lease is None
-    eventually(lambda: lock_server.locks() == [], 1, "what was left of it is taken back")
+    eventually(lambda: lock_server.locks() == [], 1, "the remaining holds are deleted")
 
 
 @each_api

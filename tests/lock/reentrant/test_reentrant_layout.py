@@ -35,7 +35,7 @@ class PostInterceptor:
         self.posted.append(arguments)
 
 
-# ---- the layout ----
+# ---- how the lock is stored on the server ----
 
 
 def test_lock_is_stored_as_hash_of_owner_to_hold_count(any_server: LockServer) -> None:

@@ -26,7 +26,7 @@ def test_waiter_acquires_lock_only_after_final_release(
             return waiter.hold_count
 
     result = background.submit(cycle)
-    eventually(lock_server.refusals, what="it was refused once")
+    eventually(lock_server.refusals, what="the waiter's attempt was refused")
     time.sleep(0.02)
 
     def query_count() -> int:  # includes PTTL, which a local waiter sends after the key changes
@@ -35,7 +35,7 @@ def test_waiter_acquires_lock_only_after_final_release(
 
     before = query_count()
     holder.release()
-    eventually(lambda: query_count() > before + extra_queries, what="it asks again")
+    eventually(lambda: query_count() > before + extra_queries, what="the waiter has queried the server again")
     assert not result.done()  # one of the two holds remains
     holder.release()
     assert result.result(5 * SLACK) == 1

@@ -139,13 +139,13 @@ def test_a_waiting_acquire_succeeds_after_the_server_recovers(
         waiting = background.submit(cycle)
         if fault in ("lost", "cut"):
             assert isinstance(faulty, NetworkFault)
-            eventually(lambda: faulty.proxy.replies_lost, what="the first try has failed")
+            eventually(lambda: faulty.proxy.replies_lost, what="the first attempt's reply was lost")
         faulty.clear_faults()
         assert waiting.result(10 * SLACK) == 2
         eventually(lambda: lock_server.locks() == [], 2, "nothing is left")
 
 
-# ---- while it is held ----
+# ---- faults while the lock is held ----
 
 
 @pytest.mark.timing

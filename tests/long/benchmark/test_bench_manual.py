@@ -89,7 +89,9 @@ def test_overview_only_run_keeps_the_other_tables_and_their_date(rewritten_folde
     full_run_page = read(rewritten_folder, manual.PERFORMANCE)
     monkeypatch.setattr(manual, "ROOT", rewritten_folder)
     monkeypatch.setattr(manual, "describe_run", lambda: "on another day.")
-    monkeypatch.setattr(manual, "tables", Mock(side_effect=AssertionError("they were not measured")))
+    monkeypatch.setattr(
+        manual, "tables", Mock(side_effect=AssertionError("the tables were rebuilt without new measurements"))
+    )
 
     for _ in range(2):
         manual.write_pages(rewritten_folder, only_overview=True)

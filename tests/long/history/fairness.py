@@ -121,9 +121,9 @@ class CaseRun:
         def pttl_calls() -> int:
             return int(raw(self.nodes[0], "INFO", "commandstats").get("cmdstat_pttl", {}).get("calls", 0))
 
-        eventually(lambda: pttl_calls() >= 2, 10, "the waiter has asked what the key holds")
+        eventually(lambda: pttl_calls() >= 2, 10, "the waiter has queried the key's TTL")
         self.proxy.drop_reply("PTTL", then="silence")
-        eventually(lambda: self.proxy.replies_lost, 10, "the listener has asked again")
+        eventually(lambda: self.proxy.replies_lost, 10, "the reply to the next TTL query is dropped")
 
     def timing_failures(self) -> Iterator[str]:
         """Let the processes take turns, and yield a message for each missed deadline or starved process."""

@@ -244,7 +244,7 @@ def inconsistencies(calls: Iterable[Call], replay: Replay) -> Iterator[str]:
         )
         if not min_entries <= len(counts_after) <= max_entries:
             outcomes = dict(Counter(call.outcome for call in equal_calls))
-            yield f"{key} is in the log {len(counts_after)} times, and its calls were told {outcomes}"
+            yield f"{key} is in the log {len(counts_after)} times, and its calls reported {outcomes}"
 
         # A `change` to the cart that the order already has returns the counts of another entry.
         has_counts = (

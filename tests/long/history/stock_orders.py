@@ -187,4 +187,4 @@ def non_linearizable_orders(calls: Iterable[Call]) -> Iterator[str]:
                 (call.event, call.cart, call.outcome, call.result, call.start_index, call.end_index)
                 for call in order_calls
             ]
-            yield f"no sequence explains what order {id} was told: {summary}"
+            yield f"no sequence explains the results of order {id}: {summary}"

@@ -1,4 +1,8 @@
-"""Checks the final counts of a `Stock` without a log against its orders and marker items."""
+"""Checks the final counts of a `Stock` that keeps no event log.
+
+The expected counts come from the sold orders and from marker items. A marker item is an extra item in a
+call's cart, whose final count shows how often that call was executed.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ def count_mismatches(
         times = sales if is_sale else (on_hand[marker] + sales) // MARKER_QUANTITY
         outcomes = {call.outcome for call in group}
         if not (DONE in outcomes) <= times <= (not outcomes.isdisjoint((DONE, *UNKNOWN_OUTCOMES))):
-            yield f"{group[0].event} of {marker} was made {times} times, and its calls were told {outcomes}"
+            yield f"{group[0].event} of {marker} was made {times} times, and its calls reported {outcomes}"
         for article, quantity in group[0].cart.items():
             expected[article] += times * (-quantity if is_sale else quantity)
 

@@ -215,7 +215,7 @@ class _StockWorker:
                 yield from [later] * rng.choice((1, 1, 2))
 
     def calls(self, caller: str) -> Iterator[tuple[str, Call]]:
-        """The calls of a caller, each with a name."""
+        """The calls that one caller can make, by name."""
         for sequence, call in enumerate(self.planned_calls(caller)):
             if call.event not in self.settings["excluded_calls"]:
                 yield f"{self.name}.{caller}.{sequence}", call

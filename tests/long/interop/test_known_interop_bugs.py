@@ -122,7 +122,7 @@ def test_the_port_of_a_sentinel_raises_setup_error(
 ) -> None:
     urls = [sentinels[0].url, sentinels[1].url, nodes[1].url]
     assert_setup_error(urls[:count], engine_kind, "unknown command", "SET")
-    eventually(lambda: raw(nodes[1], "DBSIZE") == 0, what="nothing is left on the one that could be locked")
+    eventually(lambda: raw(nodes[1], "DBSIZE") == 0, what="no key is left on the data server")
 
 
 DATA: dict[str, tuple[str, ...]] = {
@@ -159,7 +159,7 @@ def test_lock_leaves_existing_data_under_its_key_unchanged(
         with pytest.raises(LockNotOwned):
             call()
     assert dump_with_ttl(node) == before
-    eventually(lambda: raw(node, "KEYS", "*") == [b"x"], what="it has left the queue")
+    eventually(lambda: raw(node, "KEYS", "*") == [b"x"], what="the waiter has left the queue")
     with Lock(node.url, "x", 10, prefix="lock:", engine=engine_kind):
         assert sorted(raw(node, "KEYS", "*")) == [b"lock:x", b"x"]
         assert dump_with_ttl(node) == before

@@ -147,7 +147,7 @@ def test_concurrent_installs_run_npm_only_once(tmp_path: Path, fake_npm: Callabl
     runs = fake_npm(f'mkdir node_modules; read line <"{gate}"')
     with ThreadPoolExecutor(2) as pool:
         both = [pool.submit(installed, tmp_path / "store") for _ in range(2)]
-        eventually(runs.exists, what="one of them runs npm")
+        eventually(runs.exists, what="one of the two installs runs npm")
         gate.write_text("go on\n")
         [folder, again] = [future.result(10 * SLACK) for future in both]
     assert folder == again == installed(tmp_path / "store")
@@ -235,11 +235,11 @@ def test_npm_redlock_waiter_is_blocked_by_keys_from_its_own_failed_attempts(
     theirs = node_redlock(*three, retryCount=int(200 * SLACK), retryDelay=10, retryJitter=0)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(theirs.acquire, "name", ttl_ms=10_000)
-        eventually(lambda: raw(a, "EXISTS", "name"), what="it has one of three")
+        eventually(lambda: raw(a, "EXISTS", "name"), what="the waiter has the key on the first server")
         free(b, after=a)
-        eventually(lambda: raw(b, "EXISTS", "name"), what="it has two of three")
+        eventually(lambda: raw(b, "EXISTS", "name"), what="the waiter has the key on the second server")
         free(c, after=b)
-        eventually(lambda: raw(c, "EXISTS", "name"), what="it has all three")
+        eventually(lambda: raw(c, "EXISTS", "name"), what="the waiter has the key on the third server")
         assert raw(a, "GET", "name") == raw(b, "GET", "name") == raw(c, "GET", "name")
         assert waiting.result(10 * SLACK) is None
 
@@ -280,7 +280,7 @@ def test_redisson_writes_a_hash_with_a_count_and_a_lease(
     assert theirs.try_lock() is True
     assert same.force_unlock() is True
     assert same.force_unlock() is False
-    eventually(lambda: raw(node, "DBSIZE") == 0, what="its latches are gone, too")
+    eventually(lambda: raw(node, "DBSIZE") == 0, what="the unlock latches are gone, too")
 
 
 @pytest.mark.timing
@@ -293,7 +293,7 @@ def test_a_redisson_unlock_notifies_the_waiters(
     with redis.Redis(port=node.port) as client, client.pubsub() as listener:
         listener.subscribe(theirs.channel)
         waiting = theirs.start_lock(lease_ms=10_000)
-        eventually(lambda: subscribers(node, theirs.channel) == 2, what="it has subscribed")
+        eventually(lambda: subscribers(node, theirs.channel) == 2, what="the Redisson waiter has subscribed")
         assert not waiting.done
         unlocked_at = time.monotonic()
         mine.unlock()
@@ -314,7 +314,7 @@ def test_a_redisson_waiter_waits_for_a_notification_or_lease_expiry(
     raw(node, "HSET", "name", "me", "1")
     raw(node, "PEXPIRE", "name", 10_000)
     waiting = theirs.start_lock(lease_ms=1000)
-    eventually(lambda: subscribers(node, theirs.channel) == 1, what="it has subscribed")
+    eventually(lambda: subscribers(node, theirs.channel) == 1, what="the Redisson waiter has subscribed")
     raw(node, "DEL", "name")
     assert raw(node, "EXISTS", "name") == 0
     assert not waiting.done
@@ -346,4 +346,4 @@ def test_redissons_watchdog_renews_until_the_unlock(
         mine.unlock()
     assert raw(node, "EXISTS", "name") == 0
     mine.lock(lease_ms=300)  # a lock with an explicit lease is not renewed
-    eventually(lambda: raw(node, "EXISTS", "name") == 0, 2, "its end")
+    eventually(lambda: raw(node, "EXISTS", "name") == 0, 2, "the lease has expired")

@@ -297,7 +297,7 @@ class Scenarios:
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(pair.second.acquire, "name", 10_000, 5 * SLACK)
             polls = not isinstance(pair.second, RedboltAdapter)  # redbolt waits for notifications instead
-            eventually(lambda: attempt_count(last) >= 1 + polls, what="it was refused")
+            eventually(lambda: attempt_count(last) >= 1 + polls, what="the waiter's attempt was refused")
             if how == "ran out":
                 pair.expire_soon("name")
             if how == "extended and released" and pair.first.extend(20_000) is not None:
@@ -397,7 +397,7 @@ def test_concurrent_libraries_never_hold_the_lock_together(
     def acquire_repeatedly(adapter: LockAdapter) -> None:
         for _ in range(10):
             # One attempt at a time: an npm redlock that waits keeps the minority of nodes that it won.
-            eventually(lambda: adapter.acquire("name", 30_000), 20, f"{adapter} gets it")
+            eventually(lambda: adapter.acquire("name", 30_000), 20, f"{adapter} gets the lock")
             holders.append(adapter)
             raw(nodes[4], "PING")  # blocking I/O gives a second holder the chance to overlap
             snapshots.append(list(holders))

@@ -54,7 +54,10 @@ def start_redisson_waiter(lock_server: LockServer, theirs: RedissonLock) -> Call
     """Start a node-redisson waiter, and return after it has subscribed: it misses earlier messages."""
     listeners = subscribers(lock_server, theirs.channel)
     waiting = theirs.start_lock(10_000)
-    eventually(lambda: subscribers(lock_server, theirs.channel) > listeners, what="it listens")
+    eventually(
+        lambda: subscribers(lock_server, theirs.channel) > listeners,
+        what="the Redisson waiter has subscribed",
+    )
     for _ in range(2):
         assert theirs.is_locked()  # ensures that node-redisson has read the reply to SUBSCRIBE
     return waiting
@@ -240,7 +243,7 @@ def test_redbolt_waiter_acquires_after_the_last_node_redisson_unlock(
 
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(cycle)
-        eventually(lock_server.refusals, what="it was refused once")
+        eventually(lock_server.refusals, what="the waiter's attempt was refused")
         theirs.unlock()
         assert not waiting.done()
         assert lock_server.holders() == {theirs.owner: b"1"}
@@ -263,7 +266,7 @@ def test_a_lock_stays_held_while_redisson_renews_it(
 
     ours = lock_server.lock(sleep=0.01)
     for minimum in (2, 4):
-        eventually(lambda minimum=minimum: renewals() >= minimum, what="it was renewed")  # type: ignore[misc]
+        eventually(lambda minimum=minimum: renewals() >= minimum, what="Redisson renews")  # type: ignore[misc]
         acquired = ours.acquire(blocking_timeout=0.05)
         holders = lock_server.holders()
         assert not (acquired and theirs.is_held())
@@ -373,7 +376,7 @@ def test_concurrent_redbolt_and_node_redisson_callers_never_overlap(
         for _ in range(15):
             # One attempt at a time: a waiter of node-redisson may miss a message that is published before it
             # subscribes.
-            eventually(lambda: lock.try_lock(0, 30_000), 30, "it gets the lock")
+            eventually(lambda: lock.try_lock(0, 30_000), 30, "node-redisson gets the lock")
             lock.lock(30_000)
             critical_section(who)
             lock.unlock()

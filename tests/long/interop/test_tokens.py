@@ -107,7 +107,7 @@ def wait_for_ttl(servers: Sequence[LocalNode], ttl_ms: int, name: str = "name") 
         assert all(ttl_ms * 0.6 < ttl <= ttl_ms for ttl in ttls), f"{ttls} ms"
         return True
 
-    eventually(check, 3, f"the key lives on for {ttl_ms} ms")
+    eventually(check, 3, f"the key's TTL is {ttl_ms} ms")
 
 
 def check_extend_and_release(

@@ -100,7 +100,9 @@ def _check_run(
     suite: Suite, class_: str, engine: str, code: int | None, report: dict | None, counts: Counter[str]
 ) -> list[str]:
     """Print the result of a run. Returns the problems."""
-    exit_message = f"pytest ended with {code}" if code is not None else f"it did not end in {RUN_TIMEOUT} s"
+    exit_message = (
+        f"pytest ended with {code}" if code is not None else f"pytest did not end in {RUN_TIMEOUT} s"
+    )
     if report is None:
         return [f"{exit_message} before any test"]
     expected_failures = suite.expected_failures if class_ == STRICT else {}

@@ -200,4 +200,4 @@ def test_an_exit_in_development_mode_reports_no_errors_or_unclosed_resources(
         assert (output, errors, process.returncode) == ("", "", 0)
         with timing_check():
             assert time.monotonic() - started < (0.2 + 0.8) * SLACK  # development mode takes longer
-    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * 5, 2, "it ends with its lease")
+    eventually(lambda: [raw(url, "DBSIZE") for url in urls] == [0] * 5, 2, "the lock has expired")

@@ -101,7 +101,7 @@ def install_with(interpreter: Path, installer: str, *arguments: str | Path) -> N
 
 
 def engine_of(python: Path, folder: Path) -> str:
-    """What ``redbolt.engine()`` says in an environment."""
+    """The result of ``redbolt.engine()`` in an environment."""
     return run(python, "-c", "import redbolt; print(redbolt.engine())", cwd=folder).strip()
 
 

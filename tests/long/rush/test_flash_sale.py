@@ -224,7 +224,7 @@ def check_responses(shop, statuses, sales):
         number // shop.buyers_per_sale for number, status in enumerate(statuses) if status in (504, None)
     }
     bought = {number // shop.buyers_per_sale for number in sales}
-    assert len(bought) == len(sales), "somebody has bought twice"
+    assert len(bought) == len(sales), "a customer has bought twice"
     assert confirmed <= bought <= confirmed | unanswered
 
 

@@ -233,7 +233,7 @@ def test_waiter_gets_the_lock_if_the_release_is_interrupted_at_any_instruction(
         try:
             assert waiters.threads[0].result(2) is True, at
         except TimeoutError:
-            raise AssertionError(f"the one in line was forgotten: {at}") from None
+            raise AssertionError(f"the queued waiter was never woken: {at}") from None
         assert waiters.size == 0, at
         assert not waiters.queue.is_held_in_process(), at
     assert_no_keys_left(deployment.servers)

@@ -125,5 +125,5 @@ def test_wait_for_a_hot_lock_times_out_and_leaves_the_queue(valkey, contender):
             pytest.raises(LockTimeout),
             block(redbolt.Lock(valkey.url, contender.name, blocking_timeout=0.05)),
         ):
-            raise AssertionError("the block does not begin")
+            raise AssertionError("this block must not run")
     eventually(lambda: raw(valkey, "ZRANGE", contender.keys[0], 0, -1) == [b"contender"])

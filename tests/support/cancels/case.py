@@ -115,7 +115,7 @@ class CancelCase:
             f" seed {self.seed}"
         )
 
-    # ---- the library's side ----
+    # ---- helpers that use redbolt ----
 
     def lock(self, name: str, **options: Any) -> AnyLock:
         options = {"node_timeout": NODE_TIMEOUT, "engine": self.engine_kind, **options}
@@ -133,7 +133,7 @@ class CancelCase:
         left_ms = lock.left() * 1000
         assert left_ms <= ttls[len(ttls) // 2], f"left {left_ms:.1f} ms, of {ttls}"
 
-    # ---- the other client's side ----
+    # ---- helpers that act as another client ----
 
     def take(self, name: str) -> list[str]:
         """Acquire the lock as another client, on every server where it is free.
@@ -172,7 +172,7 @@ class CancelCase:
             if FOREIGN_OWNER.encode() not in value or not value.startswith(reply_prefix)
         ]
 
-    # ---- random moments ----
+    # ---- choosing when to cancel ----
 
     def trigger(self, rng: random.Random) -> CancelTrigger:
         """Choose a random moment for the cancellation."""
@@ -281,19 +281,20 @@ class CancelCase:
         waiting = {
             type(getattr(alarm.callback, "__self__", None)) for _, _, alarm in loop._timers if alarm.callback
         }
-        assert waiting <= {LoopAdapter}, f"alarms that are left: {waiting}"
+        assert waiting <= {LoopAdapter}, f"timers are still scheduled: {waiting}"
         assert asyncio.all_tasks() == {asyncio.current_task()}
         dispatchers = [
             dispatcher for each in loop.engines.values() for dispatcher in each._dispatchers.values()
         ]
         assert not [dispatcher for dispatcher in dispatchers if dispatcher.listeners or dispatcher.by_key], (
-            "somebody still listens"
+            "a listener is still registered"
         )
         for queue in list(queues._queues):
             assert all(waiter in self._earlier_waiters for waiter in queue.waiters)
         tokens = {votes.token for votes in self._votes if votes.token}
         await eventually_async(
-            lambda: not [token for token in tokens if engine.pending(token)], what="all is answered"
+            lambda: not [token for token in tokens if engine.pending(token)],
+            what="all writes have been answered",
         )
         await eventually_async(lambda: not self._unexpected_keys(), 1, "no other key is there")
 

@@ -103,7 +103,9 @@ class CancelRun:
         deadline = time.monotonic() + STEP_TIMEOUT
         while len(queue.waiters) < count:
             with timing_check():
-                assert time.monotonic() < deadline, f"{len(queue.waiters)} of {count} stand in line"
+                assert time.monotonic() < deadline, (
+                    f"only {len(queue.waiters)} of {count} waiters have joined the queue"
+                )
             await asyncio.sleep(0)
 
     async def wait_for_others(self) -> None:
@@ -141,7 +143,7 @@ class CancelRun:
         if self.random.random() < 0.3:
             lock = self.lock()
             assert await asyncio.wait_for(lock.acquire(blocking_timeout=STEP_TIMEOUT), 2 * STEP_TIMEOUT), (
-                "it is taken"
+                "the lock could not be acquired"
             )
             await lock.release()
         await self.take_as_other_client()

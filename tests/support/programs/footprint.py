@@ -106,7 +106,7 @@ def rounds(urls: list[str], engine_kind: str) -> None:
         for actors in all_actors:
             actors.close()
         eventually(are_engines_freed, 5, "no engine is left")
-        left = eventually(usage_at_baseline, 5, "all is closed")
+        left = eventually(usage_at_baseline, 5, "resource usage is back at the baseline")
         first = first or left or {}
         print(json.dumps(left), flush=True)
 

@@ -91,7 +91,7 @@ def while_holding(urls: list[str], engine_kind: str, thread_local: bool) -> None
             except LockNotOwned as error:
                 outcome = type(error), "parent" in str(error)
             else:
-                raise AssertionError("the child may do this")
+                raise AssertionError("the child released or extended its parent's lock")
             assert outcome == (LockNotOwned, True)
         for url in urls:
             commands = raw(url, "INFO", "commandstats")

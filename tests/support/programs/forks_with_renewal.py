@@ -175,7 +175,7 @@ def while_renewed(lock_type: str, urls: list[str], engine_kind: str, api: str, h
             except LockNotOwned as error:
                 error_type = type(error)
             else:
-                raise AssertionError("the child may do this")
+                raise AssertionError("the child released or extended its parent's lock")
             assert error_type is LockNotOwned
         assert [client_addresses(url) for url in urls] == connections  # the child has opened no connections
         with timing_check():
@@ -286,7 +286,11 @@ def at_any_moment(urls: list[str], engine_kind: str, times: int) -> None:
     with timing_check():
         assert all(count >= 5 for count in counts), counts
     redbolt.close()
-    eventually(lambda: fd_count() <= before[0] and thread_count() <= before[1], 5, f"{before} again")
+    eventually(
+        lambda: fd_count() <= before[0] and thread_count() <= before[1],
+        5,
+        f"descriptors and threads are back at {before}",
+    )
 
 
 # ---- fork in C, with the GIL held: neither Python nor redbolt is notified ----
@@ -335,7 +339,7 @@ def forked_in_c(lock_type: str, urls: list[str], engine_kind: str, times: int) -
             except LockNotOwned as error:
                 error_type = type(error)
             else:
-                raise AssertionError("the child may do this")
+                raise AssertionError("the child released or extended its parent's lock")
             assert error_type is LockNotOwned
         assert_refused(lock, valid_until_ns)
         own = make_lock(lock_type, urls, engine_kind, f"child {os.getpid()}", timeout=0.1 * SLACK)

@@ -54,7 +54,7 @@ class Greenlets:
         self.patch_if_due(PATCH_AFTER_IMPORT)
 
     def patch_if_due(self, moment: str) -> None:
-        """Patch threads if ``when`` is this moment."""
+        """Monkey-patch threading if ``when`` names the current stage of the program."""
         if self.when == moment:
             with warnings.catch_warnings(), contextlib.redirect_stderr(io.StringIO()):
                 warnings.simplefilter("ignore")  # patching warns about modules that are already imported

@@ -65,7 +65,9 @@ def check_features(urls: list[str]) -> dict[str, Any]:
         redbolt.Lock(urls[0], "never", 5, engine="native")
     except ImportError as error:
         results["native"] = str(error)
-    assert raw(urls[0], "INFO", "stats")["total_connections_received"] == before + 1  # `raw` connects
+    assert (
+        raw(urls[0], "INFO", "stats")["total_connections_received"] == before + 1
+    )  # the one new connection is from `raw`
     lease = redbolt.Lock(urls[0], "short", 0.1)
     assert lease.acquire()
     assert lease.lost.wait(5)

@@ -72,7 +72,7 @@ def use_all() -> None:
 
 def everything() -> None:
     use_all()
-    eventually(all_engines_freed, 10, "nobody refers to an engine")
+    eventually(all_engines_freed, 10, "all engines are freed")
 
 
 def all_engines_freed() -> bool:

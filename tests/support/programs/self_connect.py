@@ -45,7 +45,7 @@ def connect_to_self(engine_kind: str, api: str) -> None:
         for _ in range(5):
             with pytest.raises(LockError, match="refused"):
                 lock.acquire(blocking_timeout=0.2)
-            eventually(can_bind, 1, "a server can have the port")
+            eventually(can_bind, 1, "a server can bind the port")
 
 
 if __name__ == "__main__":

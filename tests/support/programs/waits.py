@@ -207,7 +207,7 @@ def many_waiters(
     workers = [threading.Thread(target=wait, args=(number,), daemon=True) for number in range(threads)]
     for worker in workers:
         worker.start()
-    eventually(lambda: len(outcomes[True]) == timed_waiters, 20, "the impatient ones have gone")
+    eventually(lambda: len(outcomes[True]) == timed_waiters, 20, "the waiters with a timeout have left")
     Queue.claim_key_check = lambda *arguments: False  # else a clock jump makes all waiters check their keys
     # Connections that were idle for a minute are closed. Some may still be in use at the first jump.
     for seconds in (62, 124):

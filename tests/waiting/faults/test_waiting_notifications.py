@@ -43,7 +43,10 @@ def test_release_before_tracking_starts_is_noticed(holding: HoldingProxies, trig
     for proxy in holding.proxies:
         proxy.hold_from(trigger)
     waiting = InBackground(lambda: take_and_release(any_deployment.lock()))
-    eventually(lambda: any(proxy.is_holding for proxy in holding.proxies), what="it is about to listen")
+    eventually(
+        lambda: any(proxy.is_holding for proxy in holding.proxies),
+        what="the waiter's request to listen is held back",
+    )
     any_deployment.free()
     for proxy in holding.proxies:
         proxy.clear_faults()
@@ -62,7 +65,7 @@ def test_release_before_the_waiter_subscribes_is_noticed(holding: HoldingProxies
     any_deployment.take()
     proxy.hold_from(trigger)
     waiting = InBackground(lambda: take_and_release(any_deployment.lock(waiting="channel")))
-    eventually(lambda: proxy.is_holding, what="it is about to listen")
+    eventually(lambda: proxy.is_holding, what="the waiter's request to listen is held back")
     any_deployment.free()
     proxy.clear_faults()
     freed = time.monotonic()

@@ -50,7 +50,7 @@ def test_waiter_tracks_again_after_its_connection_is_killed(any_deployment: Depl
         assert sum(kill_tracking_connections(server) for server in any_deployment.servers) >= 1
         eventually(
             lambda ttl_query_count=ttl_query_count: any_deployment.ttl_query_count() > ttl_query_count,
-            what="it listens again",
+            what="the waiter listens for notifications again",
         )  # type: ignore[misc]
     freed = any_deployment.free()
     assert waiting.result().at - freed < MAX_WAKE_DELAY
@@ -234,7 +234,10 @@ def test_a_release_before_tracking_starts_is_noticed_if_one_node_lacks_tracking(
             proxy.hold_from(trigger)
         waiting = InBackground(lambda: take_and_release(any_deployment.lock()))
         try:  # this wait may fail: one proxy can hold back an attempt before the other is triggered
-            eventually(lambda: all(proxy.is_holding for proxy in setup.proxies), what="it is about to listen")
+            eventually(
+                lambda: all(proxy.is_holding for proxy in setup.proxies),
+                what="the waiter's request to listen is held back",
+            )
         finally:
             setup.free()
             for proxy in setup.proxies:
@@ -259,7 +262,8 @@ def test_a_release_is_noticed_if_the_first_node_hangs_before_tracking_starts(
             proxy.hold_from(b"HELLO")
         waiting = InBackground(lambda: take_and_release(any_deployment.lock()))
         eventually(
-            lambda: sum(proxy.is_holding for proxy in holding.proxies) == 5, what="it is about to listen"
+            lambda: sum(proxy.is_holding for proxy in holding.proxies) == 5,
+            what="the waiter's request to listen is held back",
         )
         any_deployment.free()
         for proxy in holding.proxies:

@@ -23,7 +23,7 @@ from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 from tests.support.waiters import HeldSection, Holder, Waiters, assert_no_keys_left, token_on, write_names
 
-# ---- the order ----
+# ---- the order in which waiters acquire ----
 
 
 @each_api_and_loop
@@ -62,7 +62,7 @@ def test_only_the_first_local_waiter_sends_attempts(
     ttl_query_count = command_calls(first, "PTTL") + 2  # joining the server-side queue runs two PTTLs
     waiters.join(0)
     eventually(
-        lambda: command_calls(first, "PTTL") > ttl_query_count, what="it has asked for the life of the key"
+        lambda: command_calls(first, "PTTL") > ttl_query_count, what="the first waiter has queried the TTL"
     )
     with Monitor(first) as monitor:
         waiters.join_all(range(1, 20))
@@ -151,7 +151,7 @@ def test_stall_checker_wakes_the_first_waiter_if_the_holder_never_releases(
     holder.start_release().result()
     section.inside()
     waiters.join(3, blocking_timeout=0.15 * SLACK if checker_leaves else None)
-    eventually(lambda: waiters.queue.stall_checker is not None, what="somebody watches")
+    eventually(lambda: waiters.queue.stall_checker is not None, what="a waiter checks for a stalled holder")
     waiters.join(4)
     section.leave()
     eventually(lambda: waiters.served == [0, 1])
@@ -323,7 +323,7 @@ def test_callers_that_share_a_thread_local_lock_acquire_in_order(deployment: Dep
     assert_no_keys_left(deployment.servers)
 
 
-# ---- updates ----
+# ---- mutual exclusion among many threads ----
 
 
 @pytest.mark.parametrize("renewed", [False, True])

@@ -170,7 +170,10 @@ def test_timed_out_pipelined_acquire_logs_nothing_and_is_not_retried(
         stack.callback(front.client.config_set, "hz", 10)
         front.client.config_set("hz", hz)
         waiter = start_next_waiter(front, lock.acquire)
-        eventually(lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused")
+        eventually(
+            lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals,
+            what="the pipelined acquire was refused",
+        )
     front.release("successor")
     assert waiter.result()
     lock.release()
@@ -264,7 +267,8 @@ def test_acquire_is_not_pipelined_at_the_servers_client_limit(node, front, engin
 
         waiter = start_next_waiter(front, lock.acquire)
         eventually(
-            lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals, what="it was refused at once"
+            lambda: lock._wait_queue.ticket_cache.pipelined_acquire.refusals,
+            what="the pipelined acquire was refused",
         )
         front.release("successor")
         assert waiter.result()
@@ -313,7 +317,7 @@ def test_contended_sale_takes_three_round_trips_or_one_as_a_transaction(
                 front.release("successor")
                 assert entered["first"].wait(20)
                 if is_warm:
-                    eventually(front.blocked, what="the second one blocks on a wake-up key")
+                    eventually(front.blocked, what="the second waiter blocks on a wake-up key")
 
                 with network.counting() as count:
                     may_sell["first"].set()
@@ -400,7 +404,10 @@ def test_waiter_frozen_during_a_pipelined_acquire_becomes_the_holder(blocked_pro
     process.send_signal(signal.SIGSTOP)
     front.release("successor")
 
-    eventually(lambda: 1000 < front.client.pttl(NAME) <= 30_000, what="it has one lease")
+    eventually(
+        lambda: 1000 < front.client.pttl(NAME) <= 30_000,
+        what="the frozen waiter holds the key with a full lease",
+    )
     assert b":%d:" % process.pid in front.client.get(NAME)
 
     process.send_signal(signal.SIGCONT)

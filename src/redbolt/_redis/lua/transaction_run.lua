@@ -145,8 +145,8 @@ local function roll_back()
   end
 end
 
--- Run the commands, and return the commit's FAILED reply if one fails. A trial run skips the irreversible
--- commands, and is always rolled back.
+-- Run the commands, and return the commit's FAILED reply if one fails. A dry run (`is_trial`) skips the
+-- irreversible commands, and is always rolled back.
 local replies = {}
 local function run(is_trial)
   for number, command in ipairs(commands) do

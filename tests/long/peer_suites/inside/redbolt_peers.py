@@ -25,7 +25,7 @@ errors: dict[str, str] = {}
 
 @pytest.fixture
 def url() -> str:
-    """The server of this run."""
+    """The URL of the server that this test run uses."""
     return os.environ["REDBOLT_PEER_URL"]
 
 

@@ -20,8 +20,8 @@ local function find_abandoned(call)
       bytes = bytes + #article
     end
     if i == PAGE or bytes > MAX_BYTES then
-      -- The page is full. The next page skips the remaining members for this item and power of two: they are
-      -- sorted by expiry time, so they cannot have expired unless this member has.
+      -- The page is full. Move the cursor past this member's whole group (see `group` in members.lua).
+      -- A group is sorted by expiry time, so if a skipped member has expired, its item is already listed.
       next_cursor = string.sub(member, 1, power_at) .. ':'
       break
     end
