@@ -65,7 +65,7 @@ cdef inline int lacks_tracking(NodeState* node, int kind) noexcept nogil:
     The value is nonzero if the node does not support or permit this kind of connection.
     """
     cdef bint was_closed_in_handshake = rb_load64(&node.tracking_retry_ns) != 0
-    if kind == FOR_REQUESTS or not (node.no_push or (node.no_tracking and kind == FOR_TRACKING)):
+    if kind == FOR_REQUESTS or not (node.no_resp3_push or (node.no_tracking and kind == FOR_TRACKING)):
         return 0
     # Read `tracking_retry_ns` a second time, because another thread may set or clear it meanwhile.
     return CLOSED_IN_HANDSHAKE if was_closed_in_handshake or rb_load64(&node.tracking_retry_ns) else 1

@@ -89,7 +89,7 @@ cdef void track_on_node(
     elif conn.state == READY:
         if not send_ttl_query(conn, key, key_id, channel, node_timeout_ns):
             notify(cs, TRACKING_LOST, i, 0, 0)
-    elif conn.state == CLOSED and (is_backing_off(node, rb_now_ns()) or has_just_refused(node, now)):
+    elif conn.state == CLOSED and (is_backing_off(node, rb_now_ns()) or is_in_rejection_backoff(node, now)):
         notify(cs, TRACKING_LOST, i, 0, 0)
     else:
         conn.notifies_when_ready = 1

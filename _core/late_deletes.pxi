@@ -29,7 +29,7 @@ cdef bint has_late_delete(uint64_t key_hash, uint64_t token_hash, int64_t since_
 
 # ---- the replies on a retired connection ----
 
-cdef LateReplies* late_replies_of(Connection* conn) noexcept nogil:
+cdef LateReplies* take_late_replies(Connection* conn) noexcept nogil:
     """Take over the state needed to read the replies of a connection that is being retired.
 
     Return NULL if the reader is in the middle of a reply, or if out of memory. The caller holds the

@@ -68,17 +68,17 @@ cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.ERROR
     const char* bytes
 
 cdef enum:
-    MAX_ROWS = 64
+    MAX_ERROR_ROWS = 64
 
-cdef ErrorRow[MAX_ROWS] error_rows
+cdef ErrorRow[MAX_ERROR_ROWS] error_rows
 cdef int error_row_count = 0
 
 
 cdef int load_error_table() except -1:
     global error_row_count
     for is_prefix, text, category in server_errors.ERROR_TABLE:
-        if error_row_count == MAX_ROWS:
-            raise ValueError("server_errors.ERROR_TABLE has too many rows; increase MAX_ROWS")
+        if error_row_count == MAX_ERROR_ROWS:
+            raise ValueError("server_errors.ERROR_TABLE has too many rows; increase MAX_ERROR_ROWS")
         error_rows[error_row_count].is_prefix = is_prefix
         error_rows[error_row_count].category = category
         error_rows[error_row_count].length = len(text)
@@ -99,7 +99,7 @@ cdef inline bint equals_ignoring_case(const char* text, const char* lower, size_
     return True
 
 
-cdef int category_in(const char* text, size_t length) noexcept nogil:
+cdef int category_of_error_text(const char* text, size_t length) noexcept nogil:
     """Classify an error reply using the error table."""
     cdef const ErrorRow* row
     cdef size_t offset
@@ -151,7 +151,7 @@ cdef inline bint starts_with(const char* text, size_t length, const char* prefix
 
 def classify_error(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.classify_error` to the comparison test."""
-    return category_in(error, len(error))
+    return category_of_error_text(error, len(error))
 
 
 def is_server_state_error(bytes error not None):
@@ -161,9 +161,9 @@ def is_server_state_error(bytes error not None):
 
 def should_retry_delete(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.should_retry_delete` to the comparison test."""
-    return bool(is_delete_retryable(category_in(error, len(error)), error, len(error)))
+    return bool(is_delete_retryable(category_of_error_text(error, len(error)), error, len(error)))
 
 
 def lacks_hello(bytes error not None):
     """Expose the C version of `redbolt._redis.server_errors.lacks_hello` to the comparison test."""
-    return bool(is_hello_unsupported(category_in(error, len(error)), error, len(error)))
+    return bool(is_hello_unsupported(category_of_error_text(error, len(error)), error, len(error)))

@@ -311,7 +311,7 @@ cdef void retire_renewal_set(EngineState* e, int64_t* due) noexcept nogil:
     count_new_votes(e)
 
 
-cdef void end_renewal_set(EngineState* e) noexcept nogil:
+cdef void free_renewal_state(EngineState* e) noexcept nogil:
     """Free the engine's renewal data.
 
     The watchdog must not be using the engine, and no lease may be under renewal.
@@ -325,7 +325,7 @@ cdef void end_renewal_set(EngineState* e) noexcept nogil:
 
 cdef void close_renewal_set(EngineState* e) noexcept nogil:
     pthread_mutex_lock(&e.mutex)
-    forget_conn_set(e, e.renewal_set)
+    unlink_conn_set(e, e.renewal_set)
     conn_set_close(e, e.renewal_set)
     e.renewal_set = NULL
     pthread_mutex_unlock(&e.mutex)

@@ -10,7 +10,7 @@ cdef inline bint can_share_confirmation(const Request* r, const Connection* conn
     return conn.tls == NULL or rb_tls_is_open(conn.tls)
 
 
-cdef BytesView confirmation_of(const Request* r) noexcept nogil:
+cdef BytesView wait_command_of(const Request* r) noexcept nogil:
     """Return the last pipelined command, which is a WAIT or WAITAOF.
 
     That command contains "*" only as its first byte, so a backward search finds its start.
@@ -45,14 +45,14 @@ cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
     """Queue the first deferred WAIT once for all requests that share it. Return False if out of memory."""
     cdef PendingReply* deferred = <PendingReply*>conn.deferred_waits.bytes
     cdef size_t i, left = 0, count = conn.deferred_waits.length // sizeof(PendingReply)
-    cdef BytesView command = confirmation_of(&deferred[0].loop_request.request)
+    cdef BytesView command = wait_command_of(&deferred[0].loop_request.request)
     cdef BytesView other
     cdef uint32_t pending_count = conn.pending_count
     if not buffer_reserve(&conn.out, 2 * command.length + TLS_OVERHEAD):
         return False
 
     for i in range(count):
-        other = confirmation_of(&deferred[i].loop_request.request)
+        other = wait_command_of(&deferred[i].loop_request.request)
         deferred[i].shares_reply = other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
         # A slow loop iteration may have moved the deadline.
         deferred[i].due_ns = deferred[i].loop_request.due_ns
@@ -80,7 +80,7 @@ cdef void share_confirmation(ConnectionSet* cs, Connection* conn, const char* te
         conn.pending_count -= 1
 
         on_pipelined_reply(request_of(cs, &pending), conn, &pending, text)
-        loop_request_free(pending.loop_request)
+        loop_request_decref(pending.loop_request)
         shares_reply = pending.shares_reply
 
 
@@ -90,5 +90,5 @@ cdef void drop_confirmations(Connection* conn) noexcept nogil:
     cdef PendingReply* deferred = <PendingReply*>conn.deferred_waits.bytes
     cdef size_t i
     for i in range(conn.deferred_waits.length // sizeof(PendingReply)):
-        loop_request_free(deferred[i].loop_request)
+        loop_request_decref(deferred[i].loop_request)
     buffer_free(&conn.deferred_waits)

@@ -19,7 +19,7 @@ cdef inline bint has_other_sockets(NodeState* node, const Connection* conn) noex
     return rb_load(&node.sockets) > conn.is_counted
 
 
-cdef inline bint has_just_refused(NodeState* node, int64_t now) noexcept nogil:
+cdef inline bint is_in_rejection_backoff(NodeState* node, int64_t now) noexcept nogil:
     """Return whether the node refused a connection so recently that a key tracker should not try to connect.
     """
     return node.full_since_ns and node.sockets and now < node.retry_ns
@@ -29,7 +29,7 @@ cdef inline void note_accepted(NodeState* node, Connection* conn) noexcept nogil
     """Record that the node accepted the connection, as shown by a valid reply."""
     if not conn.was_accepted:
         conn.was_accepted = 1
-        conn.has_refusal = 0
+        conn.has_rejection = 0
         rb_atomic_add(&node.working_sockets, conn.is_counted)
         rb_set_node(conn.fd, node if conn.is_counted else NULL)
 
@@ -41,19 +41,19 @@ cdef inline void uncount_socket(NodeState* node, Connection* conn) noexcept nogi
     conn.is_counted = 0
 
 
-cdef const char* format_refusal(NodeState* node, const char* prefix, char* text) noexcept nogil:
-    """Write ``prefix`` and the node's last refusal message into ``text``, a buffer of CAUSE bytes, and return
-    it.
+cdef const char* format_rejection(NodeState* node, const char* prefix, char* text) noexcept nogil:
+    """Write ``prefix`` and the node's last rejection message into ``text``, a buffer of CAUSE_SIZE bytes, and
+    return it.
     """
     cdef char[2 * CAUSE_SIZE] whole
     pthread_mutex_lock(&node.mutex)
-    snprintf(whole, sizeof(whole), b"%s%s", prefix, node.refusal)
+    snprintf(whole, sizeof(whole), b"%s%s", prefix, node.rejection_text)
     pthread_mutex_unlock(&node.mutex)
     copy_cause(text, whole, strlen(whole))
     return text
 
 
-cdef void note_refusal(EngineState* e, NodeState* node, const char* cause) noexcept nogil:
+cdef void note_rejection(EngineState* e, NodeState* node, const char* cause) noexcept nogil:
     """Record that the node refused a connection.
 
     This wakes the watchdog to lend idle sockets and close spare ones. The caller holds the node's mutex.
@@ -61,10 +61,10 @@ cdef void note_refusal(EngineState* e, NodeState* node, const char* cause) noexc
     cdef int64_t now = rb_now_ns()
     cdef int64_t full_since_ns = rb_load64(&node.full_since_ns) or now
     cdef int64_t backoff_ns = MAX_REJECTION_BACKOFF_NS if strstr(cause, MAX_CLIENTS_ERROR) != NULL else MIN_REJECTION_BACKOFF_NS + now - full_since_ns
-    copy_cause(node.refusal, cause, strlen(cause))
+    copy_cause(node.rejection_text, cause, strlen(cause))
     rb_store64(&node.retry_ns, now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS))
     rb_store64(&node.full_since_ns, full_since_ns)
-    rb_store64(&e.refused_ns, now)
+    rb_store64(&e.rejected_ns, now)
     watchdog_schedule(now)
 
 
@@ -75,9 +75,9 @@ cdef bint note_if_rejected(EngineState* e, Connection* conn, const char* cause) 
     holds the node's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    if conn.was_accepted or conn.should_reconnect or conn.ignores_failure or conn.kind or not rb_load(&node.working_sockets):
+    if conn.was_accepted or conn.should_reconnect or conn.is_failure_ignored or conn.kind or not rb_load(&node.working_sockets):
         return False
-    note_refusal(e, node, cause)
+    note_rejection(e, node, cause)
     rb_atomic_add(&node.faults, 1)
     return True
 
@@ -87,10 +87,10 @@ cdef void note_first_reply(EngineState* e, Connection* conn, const char* text) n
     cdef NodeState* node = e.node[conn.node]
     if not is_connection_limit_error(&conn.reply):
         note_accepted(node, conn)
-    elif not conn.has_refusal:
-        conn.has_refusal = 1
+    elif not conn.has_rejection:
+        conn.has_rejection = 1
         pthread_mutex_lock(&node.mutex)
-        copy_cause(node.refusal, text, strlen(text))
+        copy_cause(node.rejection_text, text, strlen(text))
         note_if_rejected(e, conn, text)
         pthread_mutex_unlock(&node.mutex)
 
@@ -105,7 +105,7 @@ cdef inline bint is_connection_limit_error(const rb_reply* reply) noexcept nogil
     return error_category(reply) == UNKNOWN or (reply.length >= 6 and memcmp(reply.text, b"NOAUTH", 6) == 0)
 
 
-cdef void conn_handle_refusal(EngineState* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
+cdef void conn_handle_rejection(EngineState* e, ConnectionSet* cs, Connection* conn, const char* cause) noexcept nogil:
     """Handle a new connection that the node refused without executing any of its commands."""
     cdef NodeState* node = e.node[conn.node]
     cdef PendingReply* pending
@@ -120,12 +120,12 @@ cdef void conn_handle_refusal(EngineState* e, ConnectionSet* cs, Connection* con
             pending.undo = NULL
 
     pthread_mutex_lock(&node.mutex)
-    note_refusal(e, node, cause)
+    note_rejection(e, node, cause)
     pthread_mutex_unlock(&node.mutex)
     conn.was_refused = 1
     conn.node_was_reachable = 0
-    conn.ignores_failure = has_other_sockets(node, conn)
-    conn.should_reconnect = conn.ignores_failure and not conn.kind
+    conn.is_failure_ignored = has_other_sockets(node, conn)
+    conn.should_reconnect = conn.is_failure_ignored and not conn.kind
     conn.has_transient_error = conn.kind != 0
     conn_fail(e, cs, conn, cause, True)
     conn.was_refused = 0
@@ -138,21 +138,21 @@ cdef bint conn_borrow(EngineState* e, ConnectionSet* cs, Connection* conn, int64
     cdef NodeState* node = e.node[conn.node]
     cdef int64_t full_since_ns = rb_load64(&node.full_since_ns)
     cdef int ahead = waiters_ahead(node, conn, now)
-    # Do not take a spare socket while `conn_handle_refusal` is still handling this connection.
+    # Do not take a spare socket while `conn_handle_rejection` is still handling this connection.
     if not conn.was_refused and conn_take_spare(e, cs, conn, ahead):
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
     cdef bint retries = not conn.last_polled_ns and now >= retry_ns and rb_compare_and_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
     if not full_since_ns or not has_other_sockets(node, conn) or retries:
-        stop_waiting(node, conn)
+        remove_socket_waiter(node, conn)
         conn.tests_connection_limit = full_since_ns != 0
         if conn.tests_connection_limit and rb_load(&node.working_sockets):
             # Use only half of the timeout, leaving the other half to wait for a shared socket.
             conn.limit_test_deadline_ns = now + conn.node_timeout_ns // 2
         return False
 
-    note_waiting(node, conn, now)
+    add_socket_waiter(node, conn, now)
     conn.state = CONNECTING
     conn.connect_retry_ns = now
     watchdog_schedule(now + MS)
@@ -172,7 +172,7 @@ cdef int waiters_ahead(NodeState* node, const Connection* conn, int64_t now) noe
     return ahead
 
 
-cdef void note_waiting(NodeState* node, Connection* conn, int64_t now) noexcept nogil:
+cdef void add_socket_waiter(NodeState* node, Connection* conn, int64_t now) noexcept nogil:
     cdef Connection** link = &node.first_waiter
     pthread_mutex_lock(&node.mutex)
     if not conn.last_polled_ns:
@@ -184,7 +184,7 @@ cdef void note_waiting(NodeState* node, Connection* conn, int64_t now) noexcept 
     pthread_mutex_unlock(&node.mutex)
 
 
-cdef void stop_waiting(NodeState* node, Connection* conn) noexcept nogil:
+cdef void remove_socket_waiter(NodeState* node, Connection* conn) noexcept nogil:
     cdef Connection** link = &node.first_waiter
     if not conn.last_polled_ns:
         return
@@ -206,7 +206,7 @@ cdef bint conn_take_spare(EngineState* e, ConnectionSet* cs, Connection* conn, i
     if spare == NULL:
         return False
 
-    stop_waiting(node, conn)
+    remove_socket_waiter(node, conn)
     move_socket(spare, conn)
     free(spare)
     conn.connect_retry_ns = conn.recv_blocks = 0

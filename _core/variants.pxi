@@ -16,29 +16,29 @@ cdef inline int choose_variant(Request* r, Connection* conn) noexcept nogil:
     if preferred == last or is_verified(conn, r.command, preferred):
         return preferred
 
-    if preferred >= prepared[r.command].native_variants:
+    if preferred >= prepared[r.command].plain_variant_count:
         if conn.loaded_scripts[r.command]:
             return preferred
         conn.loaded_scripts[r.command] = 1
-        r.used_fallback |= bit_of(conn.node)
+        r.fallback_nodes |= bit_of(conn.node)
         return last
 
     if node.verified_variants[r.command] >> preferred & 1:
         return preferred
-    if node.used_fallback[r.command] and not (node.no_probes or conn.has_probe or r.sends_asking):
+    if node.fallback_commands[r.command] and not (node.no_probes or conn.has_probe or r.sends_asking):
         queue_probe(r, conn, preferred)
-    node.used_fallback[r.command] = 1
-    r.used_fallback |= bit_of(conn.node)
+    node.fallback_commands[r.command] = 1
+    r.fallback_nodes |= bit_of(conn.node)
     return safe_variant(conn, r.command)
 
 
 cdef bint retry_preferred_variant(Request* r, Connection* conn, int category) noexcept nogil:
     """If the node rejected a fallback script, send the preferred variant instead and return True."""
     cdef int preferred = r.engine.node[conn.node].variant[r.command]
-    cdef bint is_refused = category == UNSUPPORTED or (category == SETUP and preferred < prepared[r.command].native_variants)
-    if not is_refused or not r.used_fallback >> conn.node & 1:
+    cdef bint is_refused = category == UNSUPPORTED or (category == SETUP and preferred < prepared[r.command].plain_variant_count)
+    if not is_refused or not r.fallback_nodes >> conn.node & 1:
         return False
-    r.used_fallback &= ~bit_of(conn.node)
+    r.fallback_nodes &= ~bit_of(conn.node)
     request_send(r, conn, preferred)
     return True
 

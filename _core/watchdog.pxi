@@ -23,7 +23,7 @@ cdef int64_t watchdog_idle_deadline_ns = 0     # when the watchdog exits if no n
 # When the watchdog must exit at the latest, once `watchdog_is_stopping` is set.
 cdef int64_t watchdog_exit_deadline_ns        
 cdef int[2] watchdog_pipe
-cdef int64_t watchdog_wakes_ns = MAX_NS # time of the next scheduled wake-up
+cdef int64_t watchdog_next_wake_ns = MAX_NS # time of the next scheduled wake-up
 # Descriptor of the wake-up timer, which keeps counting during a system suspend.
 cdef int watchdog_timer = -1
 
@@ -51,7 +51,7 @@ cdef int watchdog_schedule(int64_t due) noexcept nogil:
     started.
     """
     rb_store(&watchdog_has_new_work, 1)
-    return 0 if due >= rb_load64(&watchdog_wakes_ns) else watchdog_wake()
+    return 0 if due >= rb_load64(&watchdog_next_wake_ns) else watchdog_wake()
 
 
 cdef int watchdog_wake() noexcept nogil:
@@ -145,16 +145,16 @@ cdef bint watchdog_try_exit() noexcept nogil:
 
     Return False instead if it was woken during this iteration or is being joined.
     """
-    cdef bint exits
+    cdef bint should_exit
     pthread_mutex_lock(&start_mutex)
-    exits = not watchdog_woken and not watchdog_is_stopping
-    if exits:
+    should_exit = not watchdog_woken and not watchdog_is_stopping
+    if should_exit:
         rb_close_pipe(watchdog_pipe)
         close_timer()
         pthread_detach(pthread_self())
         rb_store(&watchdog_is_running, 0)
     pthread_mutex_unlock(&start_mutex)
-    return exits
+    return should_exit
 
 
 cdef void watchdog_request_exit() noexcept nogil:
@@ -182,14 +182,14 @@ cdef void* watchdog_main(void* unused) noexcept nogil:
     cdef int64_t due, idle_due, now
     cdef char[64] drain
     cdef EngineState* e
-    cdef bint exits, has_new_work, has_surplus
+    cdef bint should_exit, has_new_work, has_surplus
     global watchdog_id, watchdog_idle_deadline_ns
     memset(&fds, 0, sizeof(fds))
     watchdog_id = rb_thread_id()
     rb_name_thread(b"redbolt-agent")
     while True:
         # Reset the wake-up time first, so that any `watchdog_schedule` call from now on wakes the watchdog.
-        rb_store64(&watchdog_wakes_ns, MAX_NS)
+        rb_store64(&watchdog_next_wake_ns, MAX_NS)
         check_pipe()
         has_new_work = rb_load(&watchdog_has_new_work)
         rb_store(&watchdog_has_new_work, 0)
@@ -217,22 +217,22 @@ cdef void* watchdog_main(void* unused) noexcept nogil:
             renew_leases(e, &fds, &due, &idle_due)
             e = e.next
         drain_all_retired(&fds, &due)
-        exits = False
+        should_exit = False
         if due != MAX_NS:
             watchdog_idle_deadline_ns = rb_now_ns() + WATCHDOG_IDLE_TIMEOUT_NS
             rb_store(&watchdog_is_busy, 1)
         elif can_exit(has_new_work, has_surplus, &due):
             close_unused()
-            exits = watchdog_try_exit()
+            should_exit = watchdog_try_exit()
         pthread_mutex_unlock(&watchdog_mutex)
-        if exits:
+        if should_exit:
             break
         # Run again soon, so that upcoming requests can queue work without waking the watchdog.
         if has_new_work:
             due = min(due, rb_now_ns() + MAX_DEFER_NS)
         now = rb_now_ns()
         due = min(due, idle_due, now + MAX_WATCHDOG_SLEEP_NS)
-        rb_store64(&watchdog_wakes_ns, due)
+        rb_store64(&watchdog_next_wake_ns, due)
         if due > now and set_timer(due):
             add_poll_fd(&fds, watchdog_timer, POLLIN)
         poll(<pollfd*>fds.bytes, fds.length // sizeof(pollfd), <int>((due - now + MS - 1) // MS) if due > now else 0)
@@ -258,7 +258,7 @@ cdef bint has_more_to_send() noexcept nogil:
         retired = retired.next
     while e != NULL and not found:
         pthread_mutex_lock(&e.mutex)
-        may_send_undos = e.close_count_at_use == e.close_count or has_pending_undos(e)
+        may_send_undos = e.close_count_at_use == e.close_count or has_undos_from_close(e)
         for i in range(e.nodes):
             found = found or (may_send_undos and e.node[i].pending_undos and not e.node[i].unreachable)
             cs = e.idle
@@ -301,7 +301,7 @@ cdef void service_idle_sets(EngineState* e, Buffer* fds, int64_t* due, int64_t* 
     for i in range(e.nodes):
         node_retry_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
-    has_other_users = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < CLOSE_GRACE_NS and has_pending_undos(e))
+    has_other_users = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < CLOSE_GRACE_NS and has_undos_from_close(e))
     if e.idle == NULL and (has_other_users or e.close_count_at_use == e.close_count):
         ensure_idle_set(e, now)
     elif not has_other_users and e.close_count_at_use != e.close_count:
@@ -313,13 +313,13 @@ cdef void service_idle_sets(EngineState* e, Buffer* fds, int64_t* due, int64_t* 
         is_first_set = False
         cs = cs.next_idle
     lend_loop_sockets(e, now, due)
-    if now - e.refused_ns >= SURPLUS_TIMEOUT_NS:
-        rb_store64(&e.refused_ns, 0)
-    close_surplus(e, now, SPARE_TIMEOUT_NS if e.refused_ns else SURPLUS_TIMEOUT_NS, idle_due)
+    if now - e.rejected_ns >= SURPLUS_TIMEOUT_NS:
+        rb_store64(&e.rejected_ns, 0)
+    close_surplus(e, now, SPARE_TIMEOUT_NS if e.rejected_ns else SURPLUS_TIMEOUT_NS, idle_due)
     pthread_mutex_unlock(&e.mutex)
 
 
-cdef bint has_pending_undos(EngineState* e) noexcept nogil:
+cdef bint has_undos_from_close(EngineState* e) noexcept nogil:
     """Return whether any node that had unsent undo commands when the engine was closed still has unsent ones.
     """
     cdef int i
@@ -422,7 +422,7 @@ cdef void service_connection(EngineState* e, Connection* conn, bint is_first_set
                 conn_open(e, NULL, conn, SILENCE_TIMEOUT_NS)
                 due[0] = min(due[0], now + MS)
             else:
-                due[0] = min(due[0], next_connect(node))
+                due[0] = min(due[0], earliest_connect_ns(node))
 
 
 cdef void check_reply_timeout(EngineState* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
@@ -528,11 +528,11 @@ cdef void close_surplus(EngineState* e, int64_t now, int64_t idle_ns, int64_t* d
             link = &cs.next_idle
             continue
         link[0] = cs.next_idle
-        forget_conn_set(e, cs)
+        unlink_conn_set(e, cs)
         conn_set_close(e, cs)
 
 
-cdef void forget_conn_set(EngineState* e, ConnectionSet* cs) noexcept nogil:
+cdef void unlink_conn_set(EngineState* e, ConnectionSet* cs) noexcept nogil:
     """Remove ``cs`` from the engine's list of connection sets. The caller holds the engine's mutex."""
     cdef ConnectionSet** link = &e.all_sets
     while link[0] != cs:
@@ -604,7 +604,7 @@ cdef void free_retired(RetiredConnection* retired) noexcept nogil:
     for i in range(retired.pending_undos):
         packed_decref(retired.pending_undo[i])
     rb_close(retired.fd)
-    node_free(retired.node)
+    node_decref(retired.node)
     free(retired.pending_undo)
     free_late_replies(retired.late_replies)
     buffer_free(&retired.out)
@@ -629,7 +629,7 @@ cdef bint drain_retired(RetiredConnection* retired) noexcept nogil:
     if retired.out.length == 0 and not retired.is_half_closed:
         shutdown(retired.fd, SHUT_WR)
         retired.is_half_closed = 1
-    while chunks < MAX_CHUNKS_READ:
+    while chunks < MAX_CONSECUTIVE_READS:
         chunks += 1
         size = recv(retired.fd, chunk, sizeof(chunk), MSG_DONTWAIT)
         if size == 0:
@@ -658,7 +658,7 @@ cdef void reset_after_fork() noexcept nogil:
     watchdog_timer = -1
     watchdog_engines = NULL
     watchdog_retired = newly_retired = NULL
-    rb_store64(&watchdog_wakes_ns, MAX_NS)
+    rb_store64(&watchdog_next_wake_ns, MAX_NS)
 
 
 def stop_watchdog():

@@ -78,7 +78,7 @@ def usage_tables(args: argparse.Namespace, setup: Setup) -> Sequence[Table]:
     return tables
 
 
-def lock_cycles(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
+def cycle_scenarios(setup: Setup, nodes: LocalNodes | None) -> Iterator[Scenario]:
     """Yield the default acquire/release scenarios that can run on these servers."""
     yield OneNode(setup)
     if len(setup.urls) > 1:
@@ -127,7 +127,7 @@ def select_scenarios(
     yield from (table for table in map(close_later, usage_tables(args, setup)) if table.rows)
     if args.tables:
         return
-    yield from map(close_later, lock_cycles(setup, nodes))
+    yield from map(close_later, cycle_scenarios(setup, nodes))
     if not args.cycles:
         yield from worker_tables(args, setup)
     yield close_later(ImportTime(setup))
@@ -163,8 +163,8 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         results: list[Result] = []
         interrupted = False
         for scenario in scenarios:
-            if cores and pin and scenario.best_pinning:
-                how = scenario.best_pinning if pin == "best" else pin
+            if cores and pin and scenario.best_cpu_pinning:
+                how = scenario.best_cpu_pinning if pin == "best" else pin
                 cores.pin(how)
                 scenario.title += f" ({'not pinned' if how == 'free' else f'pinned {how}'})"
             progress.begin(scenario.title)

@@ -27,8 +27,8 @@ ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
 OVERVIEWS = "overview", "overview-2", "overview-3"
-FIRST_SECTION = *OVERVIEWS, "saturated"
-RUNS = {
+FIRST_SECTION_RUNS = *OVERVIEWS, "saturated"
+ARGUMENTS_BY_RUN = {
     **dict.fromkeys(OVERVIEWS, "overview"),
     "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
     "switch": "switch --only clients",
@@ -98,8 +98,8 @@ def stop(benchmark: subprocess.Popen[bytes]) -> None:
 
 def measure(name: str, trial: bool) -> None:
     """Run one benchmark. Its figures, report and plot go to `FOLDER`."""
-    brief = TRIAL_OPTIONS.get(name, "--passes 1 --seconds 0.05")
-    options = f"{RUNS[name]} {brief if trial else ''} --json {name}.part".split()
+    trial_options = TRIAL_OPTIONS.get(name, "--passes 1 --seconds 0.05")
+    options = f"{ARGUMENTS_BY_RUN[name]} {trial_options if trial else ''} --json {name}.part".split()
     arguments = [str(FOLDER / option) if option.endswith((".svg", ".part")) else option for option in options]
     with (FOLDER / f"{name}.txt").open("w") as report:
         process = subprocess.Popen([sys.executable, "-m", "bench", *arguments], cwd=ROOT, stdout=report)
@@ -145,12 +145,14 @@ def times_table(title: str, all_rows: Rows) -> str:
     return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in all_rows.items()))
 
 
-def relative_times(head: Cells, all_rows: Rows, reference: str, without: str = "^$") -> str:
+def relative_times(head: Cells, all_rows: Rows, reference: str, exclude_pattern: str = "^$") -> str:
     """Return a table of durations as multiples of the row ``reference``, which the overview already
     measures.
     """
     shown = {
-        name: row for name, row in all_rows.items() if name != reference and not re.search(without, name)
+        name: row
+        for name, row in all_rows.items()
+        if name != reference and not re.search(exclude_pattern, name)
     }
     return markdown(
         head, ((name, f"{row['p50_us'] / all_rows[reference]['p50_us']:.1f}") for name, row in shown.items())
@@ -351,7 +353,7 @@ def main() -> None:
     if not args.resume:
         shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True, exist_ok=True)
-    for name in FIRST_SECTION if args.overview else RUNS:
+    for name in FIRST_SECTION_RUNS if args.overview else ARGUMENTS_BY_RUN:
         if not (FOLDER / f"{name}.json").exists():
             started = time.monotonic()
             measure(name, args.trial)

@@ -21,7 +21,7 @@ from bench.baselines.baseline import (
     supported_variant,
     to_c_command,
 )
-from bench.baselines.handoff_board import CELLS, Board
+from bench.baselines.handoff_board import CELL_COUNT, Board
 from bench.harness.lock_adapters import LEASE
 from redbolt._redis.commands import ACQUIRE, RELEASE
 
@@ -128,7 +128,7 @@ class Baseline:
         """Alternate with the other contender. Return the latency of each received hand-off but the first."""
         took_ns = array("q", bytes(8 * (board.last + 1)))
         address, _ = took_ns.buffer_info()
-        cells = (ctypes.c_int64 * CELLS).from_buffer(board.map)
+        cells = (ctypes.c_int64 * CELL_COUNT).from_buffer(board.map)
         try:
             completed = self._library.handoff_run(self._contender, ctypes.addressof(cells), address)
         finally:

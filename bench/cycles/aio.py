@@ -94,7 +94,7 @@ class _AsyncioScenario(Scenario):
                 if engine == "native":
                     self.native_loops[name] = loop
 
-    def add_redis(self, urls: Sequence[str], tasks: int = 1) -> None:
+    def add_redis_asyncio(self, urls: Sequence[str], tasks: int = 1) -> None:
         """Add redis.asyncio's own Lock on each loop."""
         if self.setup.requires_peers and not HIREDIS_AVAILABLE:
             self.skip_peer("redis.asyncio with hiredis", "hiredis is not installed")
@@ -123,14 +123,14 @@ class Cycles(_AsyncioScenario):
     def __init__(self, setup: Setup, urls: Sequence[str]) -> None:
         count = len(urls)
         super().__init__(setup, f"asyncio, {'one node' if count == 1 else f'{count} nodes'}")
-        self.best_pinning = "together" if count == 1 else "apart"
+        self.best_cpu_pinning = "together" if count == 1 else "apart"
         self.bounds = MAX_BASELINE_RATIOS.get(count, {})
         baseline = Baseline(urls, setup.key())
         self.release_command = baseline.release_command
         self.rows.append(baseline)
         self.add_locks("Lock" if count == 1 else "RedLock", urls)
         if count == 1:
-            self.add_redis(urls)
+            self.add_redis_asyncio(urls)
         else:
             self.add_peers(urls)
 
@@ -156,7 +156,7 @@ class Cycles(_AsyncioScenario):
 class ManyTasks(_AsyncioScenario):
     """Compares the throughput of tasks and threads on one server. Each task or thread locks its own key."""
 
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"asyncio, {TASKS} tasks on {TASKS} keys, one node")
@@ -172,7 +172,7 @@ class ManyTasks(_AsyncioScenario):
             )
             self.threaded_rows |= {f"{title}, {loop}": with_threads for loop in self.loops}
         self.add_locks("Lock", urls, TASKS)
-        self.add_redis(urls, TASKS)
+        self.add_redis_asyncio(urls, TASKS)
 
     def threaded_row(self, name: str, urls: Sequence[str], engine: str) -> ThreadedRow:
         row = ThreadedRow([RedboltRow("Lock", urls, self.setup.key(), engine) for _ in range(THREADS)])
@@ -200,20 +200,20 @@ class ManyTasks(_AsyncioScenario):
 class Stock(_AsyncioScenario):
     """Measures many tasks or threads that decrement one stock counter under one lock; see `bench.stock`."""
 
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(self, setup: Setup, urls: Sequence[str], work: int, passes: int) -> None:
         nodes_label = "one node" if len(urls) == 1 else f"{len(urls)} nodes"
         super().__init__(setup, f"stock, {TASKS} contenders, {nodes_label}, {work:,} deductions")
         self.passes = passes
         self.config = RunConfig([*urls], TASKS, 1, work, STOCK_TIMEOUT)
-        self.entries = [*self.build_entries("Lock" if len(urls) == 1 else "RedLock")]
+        self.specs = [*self.row_specs("Lock" if len(urls) == 1 else "RedLock")]
 
     @property
     def steps(self) -> int:
-        return len(self.entries) * self.passes
+        return len(self.specs) * self.passes
 
-    def build_entries(self, lock: str) -> Iterator[RowSpec]:
+    def row_specs(self, lock: str) -> Iterator[RowSpec]:
         """Yield rows for threads, for tasks on each loop, for redis.asyncio and for no lock at all."""
         label, engines = f"redbolt {lock}", self.setup.engines
         first, native = {"engine": engines[0]}, {"engine": "native"}
@@ -223,20 +223,20 @@ class Stock(_AsyncioScenario):
             yield RowSpec(f"{label}, native, threads, fixed lease", "redbolt", native)
             yield RowSpec(f"{label}, native, threads, renewed lease", "redbolt", renewed)
         for loop in self.loops:
-            entry, loop_option = partial(RowSpec, group=loop), {"loop": loop}
-            yield entry(f"{label}, one task alone, {loop}", "redbolt", first | loop_option, alone=True)
+            spec, loop_option = partial(RowSpec, group=loop), {"loop": loop}
+            yield spec(f"{label}, one task alone, {loop}", "redbolt", first | loop_option, alone=True)
             for engine in engines:
-                yield entry(
+                yield spec(
                     f"{label}, {engine}, {loop}, fixed lease", "redbolt", {"engine": engine} | loop_option
                 )
                 if engine == "native":
-                    yield entry(f"{label}, native, {loop}, renewed lease", "redbolt", renewed | loop_option)
+                    yield spec(f"{label}, native, {loop}, renewed lease", "redbolt", renewed | loop_option)
             if lock == "Lock":
-                yield entry(f"redis.asyncio Lock, {loop}", "redis.asyncio", loop_option)
+                yield spec(f"redis.asyncio Lock, {loop}", "redis.asyncio", loop_option)
         yield RowSpec("no lock, asyncio", "none", {"loop": "asyncio"}, group="asyncio")
 
     def run(self, step: Callable[[], None]) -> Result:
-        rows = measure(self.entries, self.config, self.passes, lambda title: None, step)
+        rows = measure(self.specs, self.config, self.passes, lambda title: None, step)
         return {"title": self.title, "rows": [*map(as_result, rows), *self.missing]}
 
 

@@ -26,7 +26,7 @@ LATENCY = 0.0005
 class ConnectionTypes(Scenario):
     """Compares redbolt with redis-py over TLS, and Sentinel and cluster connections with direct ones."""
 
-    best_pinning = "together"
+    best_cpu_pinning = "together"
     reference_rows = {  # noqa: RUF012
         "redbolt over TLS, native": "redis-py over TLS",
         "redbolt over TLS, pure": "redis-py over TLS",

@@ -92,7 +92,7 @@ class _LockTypeScenario(Scenario):
 class LockTypes(_LockTypeScenario):
     """Measures every single-server lock type."""
 
-    best_pinning = "together"
+    best_cpu_pinning = "together"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "types of locks, one node")

@@ -105,7 +105,7 @@ def failures(slices: Sequence[Slice]) -> Result:
 class Scenario:
     """A group of benchmark cases (rows) that are compared. Rows that cannot run are listed with a reason."""
 
-    best_pinning = "apart"
+    best_cpu_pinning = "apart"
     """The CPU pinning that makes the baseline fastest: separate cores ("apart") or one ("together")."""
     is_plotted = False
     """Whether ``--plot`` includes this scenario's latencies."""
@@ -212,7 +212,7 @@ class Scenario:
             row.close()
 
 
-class _Cycles(Scenario):
+class _CycleScenario(Scenario):
     """Compares uncontended acquire and release times with the C baseline and with other libraries."""
 
     is_plotted = True
@@ -246,10 +246,10 @@ class _Cycles(Scenario):
         }
 
 
-class OneNode(_Cycles):
+class OneNode(_CycleScenario):
     """Measures an uncontended Lock on one server."""
 
-    best_pinning = "together"
+    best_cpu_pinning = "together"
     bounds = {  # noqa: RUF012
         "redbolt Lock, native": ({Baseline.name: 1.20}, {RedisPyRow.title: 3.2}),
         "redbolt Lock, pure": ({}, {RedisPyRow.title: 1 / 0.85}),
@@ -271,7 +271,7 @@ class OneNode(_Cycles):
         self.add_peers(urls, is_multi_node=False)
 
 
-class ManyNodes(_Cycles):
+class ManyNodes(_CycleScenario):
     """Measures an uncontended RedLock across all servers."""
 
     five_node_bounds = {  # noqa: RUF012
@@ -361,7 +361,7 @@ class OneNodeStopped(Scenario):
 class ThreadsOnSeparateKeys(Scenario):
     """Several threads on one server, each with its own lock."""
 
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"{THREADS} threads on {THREADS} keys, one node")
@@ -393,7 +393,7 @@ class ThreadsOnSeparateKeys(Scenario):
 class ImportTime(Scenario):
     """Compares the import times of redbolt and redis, alternating between them in fresh interpreters."""
 
-    best_pinning = ""
+    best_cpu_pinning = ""
     code = "import time; start = time.perf_counter_ns(); import {}; print(time.perf_counter_ns() - start)"
 
     def __init__(self, setup: Setup) -> None:

@@ -67,7 +67,7 @@ class NewLockPerAcquire:
 class SqlLocks(Scenario):
     """Compares redbolt's SQL lock with its raw statements and with other libraries' advisory locks."""
 
-    best_pinning = ""
+    best_cpu_pinning = ""
 
     def __init__(self, setup: Setup, kind: type[PostgreSQL | MariaDB]) -> None:
         super().__init__(setup, kind.__name__)

@@ -36,8 +36,8 @@ from redbolt.local import LocalNodes
 
 __all__ = ["BASELINE", "Handoff", "main"]
 
-FULL = Plan(passes=10, seconds=2.5, limit=100)
-QUICK = Plan(passes=3, seconds=1.5, limit=50)
+FULL_PLAN = Plan(passes=10, seconds=2.5, limit=100)
+QUICK_PLAN = Plan(passes=3, seconds=1.5, limit=50)
 BASELINE = NOTIFICATION_METHODS["message"]
 
 MAX_BASELINE_RATIOS = {("processes", 1): 2.5, ("processes", 5): 1.15}
@@ -67,19 +67,20 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--passes",
         type=int,
         metavar="N",
-        help=f"how many times each row is measured; default: {FULL.passes}; quick: {QUICK.passes}",
+        help=f"how many times each row is measured; default: {FULL_PLAN.passes}; quick: {QUICK_PLAN.passes}",
     )
     add(
         "--samples",
         type=int,
         metavar="N",
-        help=f"hand-offs per measurement slice; default: {FULL.limit}; quick: {QUICK.limit}",
+        help=f"hand-offs per measurement slice; default: {FULL_PLAN.limit}; quick: {QUICK_PLAN.limit}",
     )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"maximum seconds per measurement slice; default: {FULL.seconds}; quick: {QUICK.seconds}",
+        help=f"maximum seconds per measurement slice; default: {FULL_PLAN.seconds};"
+        f" quick: {QUICK_PLAN.seconds}",
     )
     add("--quick", action="store_true", help="run fewer and shorter measurements")
     add(
@@ -108,7 +109,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def plan(args: argparse.Namespace) -> Plan:
-    base = QUICK if args.quick else FULL
+    base = QUICK_PLAN if args.quick else FULL_PLAN
     return Plan(args.passes or base.passes, args.seconds or base.seconds, args.samples or base.limit)
 
 

@@ -14,7 +14,7 @@ from bench.harness.report import without_credentials
 __all__ = ["check"]
 
 SCHEMES = "redis://", "rediss://", "unix://"
-SUPPORTED = (
+SUPPORTED_SERVERS_HINT = (
     "The benchmark takes standalone Redis or Valkey primaries, as redis://, rediss:// or unix:// URLs."
 )
 WARNING = "bench: warning: this saturates your servers and scans their keys; do not run it in production."
@@ -29,7 +29,7 @@ def check(urls: Sequence[str]) -> None:
         except redis.RedisError as error:
             raise Unavailable(f"{option}: {error}") from error
         if reason:
-            raise Unavailable(f"{option}: {reason}. {SUPPORTED}")
+            raise Unavailable(f"{option}: {reason}. {SUPPORTED_SERVERS_HINT}")
 
     if urls:
         print(WARNING, file=sys.stderr)

@@ -12,28 +12,28 @@ from pathlib import Path
 
 from bench.harness.environments import Unavailable
 
-INSTALL = "`apt-get install valgrind` (Debian, Ubuntu) or `dnf install valgrind valgrind-devel` (Fedora)"
+INSTALL_HINT = "`apt-get install valgrind` (Debian, Ubuntu) or `dnf install valgrind valgrind-devel` (Fedora)"
 
 
-def require() -> None:
+def require_valgrind() -> None:
     """Raise `Unavailable` unless valgrind is installed."""
     if shutil.which("valgrind") is None:
-        raise Unavailable(f"counting instructions needs valgrind, which is not on PATH: {INSTALL}")
+        raise Unavailable(f"counting instructions needs valgrind, which is not on PATH: {INSTALL_HINT}")
 
 
-def command(dumps: Path, *options: str) -> list[str]:
+def command(dump_prefix: Path, *options: str) -> list[str]:
     """Return the command-line prefix that runs a program under callgrind. See `dump` for the file names."""
     plain_text = ["--compress-strings=no", "--compress-pos=no"]
-    output = f"--callgrind-out-file={dumps}"
+    output = f"--callgrind-out-file={dump_prefix}"
     return ["valgrind", "--quiet", "--tool=callgrind", "--vgdb=no", *plain_text, output, *options]
 
 
-def dump(dumps: Path, number: int) -> Path:
+def dump(dump_prefix: Path, number: int) -> Path:
     """Return the path of a program's n-th dump, counting from 1."""
-    return Path(f"{dumps}.{number}")
+    return Path(f"{dump_prefix}.{number}")
 
 
-def build_switch(folder: Path) -> Path:
+def build_control_library(folder: Path) -> Path:
     """Compile switch.c, and return the library."""
     if shutil.which("cc") is None:
         raise Unavailable("counting instructions needs a C compiler, and `cc` is not on PATH")
@@ -42,7 +42,7 @@ def build_switch(folder: Path) -> Path:
     compiler = ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("switch.c")]
     done = subprocess.run(compiler, capture_output=True, text=True, check=False)
     if done.returncode:
-        raise Unavailable(f"cannot compile with valgrind's headers; try {INSTALL}\n{done.stderr}")
+        raise Unavailable(f"cannot compile with valgrind's headers; try {INSTALL_HINT}\n{done.stderr}")
     return library
 
 
@@ -53,23 +53,23 @@ class Batch:
     calls: int
     dump: Path
 
-    def per_call(self) -> float:
+    def instructions_per_call(self) -> float:
         summary = re.search(rb"^summary: (\d+)", self.dump.read_bytes(), re.MULTILINE)
         if summary is None or int(summary[1]) == 0:
             raise Unavailable(f"callgrind counted no instructions in {self.dump.name}")
         return int(summary[1]) / self.calls
 
 
-def per_call(batches: list[Batch], *, contended: bool) -> int:
+def instructions_per_call(batches: list[Batch], *, contended: bool) -> int:
     """Return the instructions per call in the cheapest batch, since a timer that fires can only add work.
 
     With contention the count varies in both directions, so the median batch is used instead.
     """
     choose = statistics.median if contended else min
-    return round(choose(batch.per_call() for batch in batches))
+    return round(choose(batch.instructions_per_call() for batch in batches))
 
 
-def by_function(batches: list[Batch]) -> tuple[Counter[str], Counter[str]]:
+def instructions_by_function(batches: list[Batch]) -> tuple[Counter[str], Counter[str]]:
     """Return each C function's own instruction count and that of its callees, summed over all batches."""
     own: Counter[str] = Counter()
     called: Counter[str] = Counter()

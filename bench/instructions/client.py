@@ -16,18 +16,18 @@ from bench.harness import environments
 from bench.harness.interrupts import sigint_blocked
 from bench.instructions import callgrind
 from bench.instructions.callgrind import Batch
-from bench.instructions.contenders import ROOT, contending
-from bench.instructions.rows import ROWS, Row, Shop
+from bench.instructions.contenders import ROOT, running_contenders
+from bench.instructions.rows import ROWS, Fixture, Row
 from redbolt._base.clock import NEVER
 from redbolt._pure import engine as pure
 from redbolt.local import LocalNodes
 
 SERVERS = 5
 """Only the RedLock row uses more than one server."""
-WARM_UP = 80
+WARM_UP_CALLS = 80
 """Uncounted warm-up calls, which connect, load scripts, and let the interpreter specialize its code."""
 BATCHES = 5
-CALLS = 30
+CALLS_PER_BATCH = 30
 """The number of calls in a batch."""
 
 
@@ -38,9 +38,9 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
         yield dict
         return
 
-    dumps = folder / "client"
-    valgrind = callgrind.command(dumps, "--instr-atstart=no")
-    program = [sys.executable, "-m", __spec__.name, callgrind.build_switch(folder)]
+    dump_prefix = folder / "client"
+    valgrind = callgrind.command(dump_prefix, "--instr-atstart=no")
+    program = [sys.executable, "-m", __spec__.name, callgrind.build_control_library(folder)]
 
     def result() -> dict[str, list[Batch]]:
         if status := process.wait():
@@ -48,7 +48,9 @@ def counting(rows: list[Row], folder: Path) -> Iterator[Callable[[], dict[str, l
 
         numbers = itertools.count(1)
         return {
-            row.name: [Batch(CALLS, callgrind.dump(dumps, next(numbers))) for _ in range(BATCHES)]
+            row.name: [
+                Batch(CALLS_PER_BATCH, callgrind.dump(dump_prefix, next(numbers))) for _ in range(BATCHES)
+            ]
             for row in rows
         }
 
@@ -70,15 +72,15 @@ def _environment() -> dict[str, str]:
     return environment
 
 
-def _run(row: Row, shop: Shop, calls: int) -> None:
+def _run(row: Row, fixture: Fixture, calls: int) -> None:
     for _ in range(calls // row.calls):
-        row.run(shop)
+        row.run(fixture)
 
 
 def main(library: str, urls: str, *names: str) -> None:
     """Run the named rows, and make callgrind dump its counters after each batch of calls."""
     switch = ctypes.PyDLL(library)
-    shop = Shop(*urls.split(","))
+    fixture = Fixture(*urls.split(","))
     # Valgrind is so slow that the pure engine would often treat a connection as idle.
     pure._STALE_AFTER_NS = NEVER
     gc.freeze()  # a full garbage collection would cost as much as hundreds of measured calls
@@ -87,13 +89,13 @@ def main(library: str, urls: str, *names: str) -> None:
     for name in names:
         row = ROWS[name]
         row.add_package()
-        shop.restock()
+        fixture.restock()
         gc.collect()
-        with contending(row, shop.url):
-            _run(row, shop, WARM_UP)
+        with running_contenders(row, fixture.url):
+            _run(row, fixture, WARM_UP_CALLS)
             for _ in range(BATCHES):
                 switch.zero()
-                _run(row, shop, CALLS)
+                _run(row, fixture, CALLS_PER_BATCH)
                 switch.dump()
 
 

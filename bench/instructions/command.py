@@ -113,7 +113,7 @@ def try_install(row: Row) -> bool:
 
 
 @contextmanager
-def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
+def measured_batches(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
     """Run the client rows and the server rows concurrently. The dumps are deleted when the block exits."""
     with tempfile.TemporaryDirectory(prefix="redbolt-instructions-") as name:
         folder = Path(name)
@@ -123,12 +123,15 @@ def batches_of(rows: list[Row]) -> Iterator[dict[str, list[Batch]]]:
         yield client_batches | server_batches
 
 
-def instructions_of(rows: list[Row]) -> dict[str, int]:
-    with batches_of(rows) as batches:
-        return {row.name: callgrind.per_call(batches[row.name], contended=row.contended) for row in rows}
+def count_instructions(rows: list[Row]) -> dict[str, int]:
+    with measured_batches(rows) as batches:
+        return {
+            row.name: callgrind.instructions_per_call(batches[row.name], contended=row.contended)
+            for row in rows
+        }
 
 
-def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
+def remeasure_contended(counts: dict[str, Count], accepted: Mapping[str, float]) -> None:
     """Remeasure failing contended rows, whose counts depend on scheduling, and keep the best result."""
     for _ in range(MAX_RECOUNTS):
         rows = [
@@ -138,7 +141,7 @@ def count_again(counts: dict[str, Count], accepted: Mapping[str, float]) -> None
             return
 
         print(f"bench: counting again: {'; '.join(row.name for row in rows)}", file=sys.stderr)
-        again = shares.compute(instructions_of(with_peers(rows)))
+        again = shares.compute(count_instructions(with_peers(rows)))
         for row in rows:
             counts[row.name] = min(counts[row.name], again[row.name], key=lambda count: count.share)
 
@@ -160,10 +163,11 @@ def check(counts: Mapping[str, Count], accepted: Mapping[str, float]) -> int:
     failed = [count for count in counts.values() if count.is_regression(accepted)]
     for count in failed:
         print(f"bench: {report.failure_message(count, accepted)}", file=sys.stderr)
-    if shares.reference() != shares.interpreter():
+    if shares.reference_interpreter() != shares.interpreter():
         print(
-            f"bench: the accepted shares are not enforced: they were recorded with {shares.reference()},"
-            f" and this is {shares.interpreter()}. Use --lower to record shares for this interpreter",
+            f"bench: the accepted shares are not enforced: they were recorded with"
+            f" {shares.reference_interpreter()}, and this is {shares.interpreter()}."
+            " Use --lower to record shares for this interpreter",
             file=sys.stderr,
         )
         return 0
@@ -181,10 +185,10 @@ def record(before: Mapping[str, float], after: Mapping[str, float]) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    callgrind.require()
+    callgrind.require_valgrind()
     if args.profile:
         args.profile.add_package()
-        with batches_of([args.profile]) as batches:
+        with measured_batches([args.profile]) as batches:
             print(*report.profile(args.profile.name, batches[args.profile.name]), sep="\n")
         return 0
 
@@ -197,9 +201,9 @@ def run(args: argparse.Namespace) -> int:
         raise environments.Unavailable("no rows left to measure; select a redbolt row with --rows")
 
     accepted = shares.read()
-    counts = shares.compute(instructions_of(with_peers(rows)))
+    counts = shares.compute(count_instructions(with_peers(rows)))
     if args.check:
-        count_again(counts, accepted)
+        remeasure_contended(counts, accepted)
     publish(counts, accepted, args.json)
 
     own = shares.read(shares.interpreter())

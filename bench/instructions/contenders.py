@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.harness.environments import Unavailable
 from bench.harness.interrupts import sigint_blocked
-from bench.instructions.rows import ROWS, SOLD_KEY, Row, Shop
+from bench.instructions.rows import ROWS, SOLD_KEY, Fixture, Row
 
 ROOT = Path(__file__).parents[2]
 CONTENDERS = 3
@@ -22,7 +22,7 @@ HOLD = 0.005
 
 
 @contextmanager
-def contending(row: Row, url: str) -> Iterator[None]:
+def running_contenders(row: Row, url: str) -> Iterator[None]:
     """Run the row's contenders, if it has any. Each has held the lock once before the block begins."""
     command = [sys.executable, "-m", __spec__.name, row.name, url]
     with ExitStack() as stack:
@@ -42,11 +42,11 @@ def contending(row: Row, url: str) -> Iterator[None]:
             contender.stdin.write(b"\n")  # the request to stop
 
 
-def hold_once(row: Row, shop: Shop) -> None:
-    with row.contender_lock(shop):
-        sold = int(shop.client.get(SOLD_KEY) or 0)
+def hold_once(row: Row, fixture: Fixture) -> None:
+    with row.contender_lock(fixture):
+        sold = int(fixture.client.get(SOLD_KEY) or 0)
         time.sleep(HOLD)
-        shop.client.set(SOLD_KEY, sold + 1)
+        fixture.client.set(SOLD_KEY, sold + 1)
 
 
 def wait_for_stop_request() -> None:
@@ -64,12 +64,12 @@ def main(name: str, url: str) -> None:
 
     row = ROWS[name]
     row.add_package()
-    shop = Shop(url)
-    hold_once(row, shop)
+    fixture = Fixture(url)
+    hold_once(row, fixture)
     print("ready", flush=True)
 
     while stdin_reader.is_alive():
-        hold_once(row, shop)
+        hold_once(row, fixture)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ def as_json(counts: Iterable[Count], accepted: Mapping[str, float]) -> str:
 
 def profile(name: str, batches: list[Batch]) -> Iterator[str]:
     """List the C functions that take most of a row's instructions."""
-    own, called = callgrind.by_function(batches)
+    own, called = callgrind.instructions_by_function(batches)
     calls = sum(batch.calls for batch in batches)
     total = own.total()
 

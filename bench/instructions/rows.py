@@ -23,7 +23,7 @@ HOT_LOCK_NAME = "hot"
 SOLD_KEY = "sold"
 TIMEOUT = 20
 """The request timeout in seconds. Under valgrind on a busy machine, the default would cause retries."""
-TASK_CALLS = 10
+CALLS_PER_LOOP_RUN = 10
 """The number of calls per event loop run, to amortize the cost of starting and stopping the loop."""
 
 SCRIPT = """if tonumber(redis.call('get', KEYS[1])) < 1 then return -1 end
@@ -49,7 +49,7 @@ def add_one(tx: Any) -> None:
     tx[SOLD_KEY] = int(tx[SOLD_KEY] or 0) + 1
 
 
-class Shop:
+class Fixture:
     """The rows' shared fixtures: clients, items that never sell out, and unique names."""
 
     def __init__(self, url: str, *other_urls: str) -> None:
@@ -138,7 +138,7 @@ class Shop:
 
     def in_task(self, call: Callable[[], Awaitable[object]]) -> None:
         async def repeat() -> None:
-            for _ in range(TASK_CALLS):
+            for _ in range(CALLS_PER_LOOP_RUN):
                 await call()
 
         self.loop.run_until_complete(repeat())
@@ -153,16 +153,17 @@ class Row:
         peer: the title of the reference row on the same side; this row's count is divided by that row's. None
             for a row that is not redbolt's, which has no share and is not checked.
         calls: how many calls one `run` makes.
-        contender_lock: in a contended row, the method of `Shop` that makes the lock of the other processes.
+        contender_lock: in a contended row, the method of `Fixture` that makes the lock of the other
+            processes.
         package: the name of the requirements file in bench/pins, if the row needs another library.
     """
 
     side: str
     title: str
-    run: Callable[[Shop], object]
+    run: Callable[[Fixture], object]
     peer: str | None = None
     calls: int = 1
-    contender_lock: Callable[[Shop], Any] | None = None
+    contender_lock: Callable[[Fixture], Any] | None = None
     package: str | None = None
 
     @property
@@ -183,12 +184,12 @@ class Row:
             sys.path.append(environments.site_packages(self.package))
 
 
-def _with_block(make: Callable[[Shop], Any]) -> Callable[[Shop], None]:
-    return lambda shop: enter_and_leave(make(shop))
+def _with_block(make: Callable[[Fixture], Any]) -> Callable[[Fixture], None]:
+    return lambda fixture: enter_and_leave(make(fixture))
 
 
-def _three_locks(shop: Shop) -> redbolt.MultiLock:
-    return redbolt.MultiLock(shop.new_lock(), shop.new_lock(), shop.new_lock())
+def _three_locks(fixture: Fixture) -> redbolt.MultiLock:
+    return redbolt.MultiLock(fixture.new_lock(), fixture.new_lock(), fixture.new_lock())
 
 
 _LOCK_PEER = "redis-py lock"
@@ -198,79 +199,100 @@ _SCRIPT_PEER = "redis-py script"
 # A contended row is compared with an uncontended reference row, so that only one of the two instruction
 # counts varies between runs.
 _ROWS = [
-    Row(CLIENT, _LOCK_PEER, _with_block(Shop.redis_py_lock)),
-    Row(CLIENT, "Lock", _with_block(Shop.new_lock), _LOCK_PEER),
-    Row(CLIENT, "Lock, pure", _with_block(lambda shop: shop.new_lock(engine="pure")), _LOCK_PEER),
-    Row(CLIENT, "Lock, fence", _with_block(lambda shop: shop.new_lock(fence=True)), _LOCK_PEER),
-    Row(CLIENT, "ReentrantLock", _with_block(lambda shop: shop.new_lock(redbolt.ReentrantLock)), _LOCK_PEER),
-    Row(CLIENT, "nested block", Shop.enter_nested, _LOCK_PEER),
+    Row(CLIENT, _LOCK_PEER, _with_block(Fixture.redis_py_lock)),
+    Row(CLIENT, "Lock", _with_block(Fixture.new_lock), _LOCK_PEER),
+    Row(CLIENT, "Lock, pure", _with_block(lambda fixture: fixture.new_lock(engine="pure")), _LOCK_PEER),
+    Row(CLIENT, "Lock, fence", _with_block(lambda fixture: fixture.new_lock(fence=True)), _LOCK_PEER),
     Row(
-        CLIENT, "nested block, unconfirmed", lambda shop: shop.enter_nested(confirm_reentry=False), _LOCK_PEER
+        CLIENT,
+        "ReentrantLock",
+        _with_block(lambda fixture: fixture.new_lock(redbolt.ReentrantLock)),
+        _LOCK_PEER,
     ),
-    Row(CLIENT, "RedLock", _with_block(Shop.new_redlock), _LOCK_PEER),
-    Row(CLIENT, "read lock", _with_block(lambda shop: shop.new_lock(redbolt.ReadWriteLock).read), _LOCK_PEER),
-    Row(CLIENT, "Semaphore", _with_block(lambda shop: shop.new_lock(redbolt.Semaphore, 10)), _LOCK_PEER),
+    Row(CLIENT, "nested block", Fixture.enter_nested, _LOCK_PEER),
+    Row(
+        CLIENT,
+        "nested block, unconfirmed",
+        lambda fixture: fixture.enter_nested(confirm_reentry=False),
+        _LOCK_PEER,
+    ),
+    Row(CLIENT, "RedLock", _with_block(Fixture.new_redlock), _LOCK_PEER),
+    Row(
+        CLIENT,
+        "read lock",
+        _with_block(lambda fixture: fixture.new_lock(redbolt.ReadWriteLock).read),
+        _LOCK_PEER,
+    ),
+    Row(
+        CLIENT, "Semaphore", _with_block(lambda fixture: fixture.new_lock(redbolt.Semaphore, 10)), _LOCK_PEER
+    ),
     Row(CLIENT, "MultiLock of three", _with_block(_three_locks), _LOCK_PEER),
-    Row(CLIENT, "Lock, task", lambda shop: shop.in_task(shop.lock_in_task), _LOCK_PEER, TASK_CALLS),
-    Row(CLIENT, _SALE_PEER, lambda shop: shop.sell_under_lock(shop.redis_py_lock())),
-    Row(CLIENT, "transaction", lambda shop: shop.sell_in_transaction(shop.new_lock()), _SALE_PEER),
-    Row(CLIENT, "update", lambda shop: shop.new_lock().update(add_one, SOLD_KEY), _SALE_PEER),
-    Row(CLIENT, _SCRIPT_PEER, lambda shop: shop.decrement(["other"])),
-    Row(CLIENT, "take", lambda shop: shop.take(shop.stock), _SCRIPT_PEER),
-    Row(CLIENT, "take, new Stock", lambda shop: shop.take(shop.new_stock()), _SCRIPT_PEER),
+    Row(
+        CLIENT,
+        "Lock, task",
+        lambda fixture: fixture.in_task(fixture.lock_in_task),
+        _LOCK_PEER,
+        CALLS_PER_LOOP_RUN,
+    ),
+    Row(CLIENT, _SALE_PEER, lambda fixture: fixture.sell_under_lock(fixture.redis_py_lock())),
+    Row(CLIENT, "transaction", lambda fixture: fixture.sell_in_transaction(fixture.new_lock()), _SALE_PEER),
+    Row(CLIENT, "update", lambda fixture: fixture.new_lock().update(add_one, SOLD_KEY), _SALE_PEER),
+    Row(CLIENT, _SCRIPT_PEER, lambda fixture: fixture.decrement(["other"])),
+    Row(CLIENT, "take", lambda fixture: fixture.take(fixture.stock), _SCRIPT_PEER),
+    Row(CLIENT, "take, new Stock", lambda fixture: fixture.take(fixture.new_stock()), _SCRIPT_PEER),
     Row(
         CLIENT,
         "take, task",
-        lambda shop: shop.in_task(lambda: shop.take(shop.task_stock)),
+        lambda fixture: fixture.in_task(lambda: fixture.take(fixture.task_stock)),
         _SCRIPT_PEER,
-        TASK_CALLS,
+        CALLS_PER_LOOP_RUN,
     ),
     Row(
         CLIENT,
         "RateLimiter, new name",
-        lambda shop: shop.new_lock(redbolt.RateLimiter, "5/s").acquire(),
+        lambda fixture: fixture.new_lock(redbolt.RateLimiter, "5/s").acquire(),
         _SCRIPT_PEER,
     ),
-    Row(CLIENT, "hot Lock", _with_block(Shop.hot_lock), _LOCK_PEER, contender_lock=Shop.hot_lock),
+    Row(CLIENT, "hot Lock", _with_block(Fixture.hot_lock), _LOCK_PEER, contender_lock=Fixture.hot_lock),
     Row(
         CLIENT,
         "hot ReentrantLock",
-        _with_block(Shop.hot_reentrant_lock),
+        _with_block(Fixture.hot_reentrant_lock),
         _LOCK_PEER,
-        contender_lock=Shop.hot_reentrant_lock,
+        contender_lock=Fixture.hot_reentrant_lock,
     ),
     Row(
         CLIENT,
         "hot transaction",
-        lambda shop: shop.sell_in_transaction(shop.hot_lock()),
+        lambda fixture: fixture.sell_in_transaction(fixture.hot_lock()),
         _SALE_PEER,
-        contender_lock=Shop.hot_lock,
+        contender_lock=Fixture.hot_lock,
     ),
     Row(
         CLIENT,
         "hot python-redis-lock",
-        _with_block(Shop.hot_python_redis_lock),
-        contender_lock=Shop.hot_python_redis_lock,
+        _with_block(Fixture.hot_python_redis_lock),
+        contender_lock=Fixture.hot_python_redis_lock,
         package="python-redis-lock",
     ),
-    Row(SERVER, "GET", lambda shop: shop.client.get("stock:chair")),
-    Row(SERVER, _LOCK_PEER, _with_block(Shop.redis_py_lock)),
-    Row(SERVER, "Lock", _with_block(Shop.new_lock), _LOCK_PEER),
-    Row(SERVER, "script", lambda shop: shop.script(["stock:chair"], [1])),
-    Row(SERVER, "script with an id", Shop.take_by_script_with_id),
-    Row(SERVER, "take", lambda shop: shop.take(shop.stock), "script"),
-    Row(SERVER, "take, log", lambda shop: shop.take(shop.logged_stock), "script"),
-    Row(SERVER, "take, customer", Shop.take_for_customer, "script"),
-    Row(SERVER, "take beside a reservation", lambda shop: shop.take(shop.stock, "ticket"), "script"),
-    Row(SERVER, "sold out", Shop.take_sold_out, "script"),
-    Row(SERVER, "reserve and confirm", Shop.reserve_and_confirm, "script"),
-    Row(SERVER, "RateLimiter", lambda shop: shop.limiter.acquire(), "script"),
+    Row(SERVER, "GET", lambda fixture: fixture.client.get("stock:chair")),
+    Row(SERVER, _LOCK_PEER, _with_block(Fixture.redis_py_lock)),
+    Row(SERVER, "Lock", _with_block(Fixture.new_lock), _LOCK_PEER),
+    Row(SERVER, "script", lambda fixture: fixture.script(["stock:chair"], [1])),
+    Row(SERVER, "script with an id", Fixture.take_by_script_with_id),
+    Row(SERVER, "take", lambda fixture: fixture.take(fixture.stock), "script"),
+    Row(SERVER, "take, log", lambda fixture: fixture.take(fixture.logged_stock), "script"),
+    Row(SERVER, "take, customer", Fixture.take_for_customer, "script"),
+    Row(SERVER, "take beside a reservation", lambda fixture: fixture.take(fixture.stock, "ticket"), "script"),
+    Row(SERVER, "sold out", Fixture.take_sold_out, "script"),
+    Row(SERVER, "reserve and confirm", Fixture.reserve_and_confirm, "script"),
+    Row(SERVER, "RateLimiter", lambda fixture: fixture.limiter.acquire(), "script"),
     Row(
         SERVER,
         "hot Lock, with a GET and a SET",
-        lambda shop: shop.sell_under_lock(shop.hot_lock()),
+        lambda fixture: fixture.sell_under_lock(fixture.hot_lock()),
         _LOCK_PEER,
-        contender_lock=Shop.hot_lock,
+        contender_lock=Fixture.hot_lock,
     ),
 ]
 ROWS = {row.name: row for row in _ROWS}

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from bench.instructions.rows import ROWS, Row
 
-ACCEPTED = Path(__file__).with_name("accepted.json")
+ACCEPTED_FILE = Path(__file__).with_name("accepted.json")
 MARGIN = 0.10
 CONTENDED_MARGIN = 0.25
 """The fraction by which a share may exceed its accepted value."""
@@ -79,22 +79,22 @@ def interpreter() -> str:
     return f"{name} (PGO)" if is_optimised else name
 
 
-def _by_interpreter() -> dict[str, dict[str, float]]:
-    return json.loads(ACCEPTED.read_text()) if ACCEPTED.exists() else {}
+def _shares_by_interpreter() -> dict[str, dict[str, float]]:
+    return json.loads(ACCEPTED_FILE.read_text()) if ACCEPTED_FILE.exists() else {}
 
 
-def reference() -> str:
+def reference_interpreter() -> str:
     """Return the interpreter to compare with: the current one if it has accepted shares, otherwise CI's."""
-    recorded = _by_interpreter()
+    recorded = _shares_by_interpreter()
     return interpreter() if interpreter() in recorded else next(iter(recorded))
 
 
 def read(name: str | None = None) -> dict[str, float]:
-    """Return the accepted shares of an interpreter; by default, those of the `reference`."""
-    return _by_interpreter().get(name or reference(), {})
+    """Return the accepted shares of an interpreter; by default, those of the `reference_interpreter`."""
+    return _shares_by_interpreter().get(name or reference_interpreter(), {})
 
 
 def write(accepted: Mapping[str, float]) -> None:
     """Write this interpreter's shares in the order of the table, without rows that no longer exist."""
     ordered = {name: accepted[name] for name in ROWS if name in accepted}
-    ACCEPTED.write_text(json.dumps(_by_interpreter() | {interpreter(): ordered}, indent=2) + "\n")
+    ACCEPTED_FILE.write_text(json.dumps(_shares_by_interpreter() | {interpreter(): ordered}, indent=2) + "\n")

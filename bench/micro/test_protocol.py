@@ -30,7 +30,7 @@ SECOND_NS = 1_000_000_000
 COMMANDS = {
     "take": (ACQUIRE, 0, (KEY, TOKEN, LEASE_MS)),
     "drop, DELIFEQ": (RELEASE, 0, (KEY, TOKEN)),
-    "drop, EVALSHA": (RELEASE, RELEASE.native_variants, (KEY, TOKEN)),
+    "drop, EVALSHA": (RELEASE, RELEASE.plain_variant_count, (KEY, TOKEN)),
     "drop, EVAL": (RELEASE, len(RELEASE.variants) - 1, (KEY, TOKEN)),
 }
 

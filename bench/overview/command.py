@@ -117,7 +117,7 @@ def _steps_for_embedded_servers(overview: OverviewRun, nodes: LocalNodes, stack:
         "uncontended lock on loopback": partial(pinned, overview.uncontended_lock, urls[0], loopback, 0),
         "uncontended lock": partial(overview.uncontended_lock, delayed_urls[0], with_rtt, IDLE_TIME),
         "occasional lock": partial(overview.occasional_lock, delayed_urls[0], with_rtt),
-        "nested blocks": partial(overview.nested_blocks, delayed_urls[0], with_rtt, is_private=True),
+        "nested blocks": partial(overview.nested_blocks, delayed_urls[0], with_rtt, is_dedicated_server=True),
         "uncontended RedLock on loopback": partial(
             pinned, overview.uncontended_redlock, urls, loopback, nodes[-1]
         ),

@@ -18,7 +18,7 @@ LOCK_SALES = "Sales per second under a lock"
 LOOPBACK_SALES = "Sales per second on loopback"
 REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
-TUNED = "redis-py, sleep=0.005"
+REDIS_PY_FAST_POLL = "redis-py, sleep=0.005"
 
 SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
 """Matches the rows of a README's speed table. The first cell is a label, and the rest are figures."""
@@ -104,7 +104,7 @@ def _uncontended_cells(results: Results, title: str, peer: str, ours: str) -> tu
 
 def _contended_cells(results: Results) -> tuple[str, str, str]:
     waits = _values(results, CONTENDED)
-    default, tuned, ours = waits["redis-py"], waits[TUNED], waits["Lock"]
+    default, tuned, ours = waits["redis-py"], waits[REDIS_PY_FAST_POLL], waits["Lock"]
     peers = f"redis-py: {default:,.0f} ms<br>`sleep=0.005`: {tuned:,.0f} ms"
     return peers, f"{ours:,.0f} ms", _format_speedups(default / ours, tuned / ours)
 

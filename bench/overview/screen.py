@@ -16,10 +16,10 @@ from rich.text import Text
 __all__ = ["Row", "Section", "draw", "verdict"]
 
 WIDTH = 100
-EQUAL_BELOW_RATIO = 1.05  # two results whose ratio is below this count as equal
-STANDARD_ERRORS = 3  # a difference within this many standard errors counts as noise
+MIN_SIGNIFICANT_RATIO = 1.05  # two results whose ratio is below this count as equal
+NOISE_STANDARD_ERRORS = 3  # a difference within this many standard errors counts as noise
 # Results that differ by this factor or more are never reported as equal, even in a noisy run.
-UNEQUAL_FROM_RATIO = 1.5
+MAX_TIE_RATIO = 1.5
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
@@ -69,7 +69,7 @@ def verdict(section: Section, row: Row) -> str:
         return f"{speedup:.1f} x {first.name}"
     return (
         f"about equal to {first.name}"
-        if 1 / UNEQUAL_FROM_RATIO < speedup < UNEQUAL_FROM_RATIO
+        if 1 / MAX_TIE_RATIO < speedup < MAX_TIE_RATIO
         else "too noisy to compare"
     )
 
@@ -78,12 +78,12 @@ def _is_noise(row: Row, peer: Row) -> bool:
     """Return whether the difference between two rows is too small or too variable to be significant."""
     assert row.value and peer.value  # noqa: PT018
     larger, smaller = (row, peer) if row.value > peer.value else (peer, row)
-    if 1 / EQUAL_BELOW_RATIO < row.value / peer.value < EQUAL_BELOW_RATIO:
+    if 1 / MIN_SIGNIFICANT_RATIO < row.value / peer.value < MIN_SIGNIFICANT_RATIO:
         return True
 
     pairs = zip(larger.per_pass, smaller.per_pass, strict=True)
     gaps = [math.log(above / below) for above, below in pairs if above and below]
-    return len(gaps) > 1 and mean(gaps) <= STANDARD_ERRORS * stdev(gaps) / math.sqrt(len(gaps))
+    return len(gaps) > 1 and mean(gaps) <= NOISE_STANDARD_ERRORS * stdev(gaps) / math.sqrt(len(gaps))
 
 
 def draw(console: Console, header: Sequence[str], sections: Sequence[Section], footer: str) -> None:
@@ -94,12 +94,12 @@ def draw(console: Console, header: Sequence[str], sections: Sequence[Section], f
         console.print()
         console.print(Text(section.title, "bold"), no_wrap=True, overflow="ellipsis")
         if section.rows:
-            console.print(_table(section, can_draw=not console.options.ascii_only))
+            console.print(_table(section, supports_unicode=not console.options.ascii_only))
     console.print()
     console.print(Text(footer), no_wrap=True, overflow="ellipsis")
 
 
-def _table(section: Section, can_draw: bool) -> Table:
+def _table(section: Section, supports_unicode: bool) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0))
     for width in 32, 13, 20, 31:
         table.add_column(
@@ -111,7 +111,7 @@ def _table(section: Section, can_draw: bool) -> Table:
         share = max(row.value / longest, 0.01) if row.value else 0
         bar = (
             Bar(1, 0, share, color=COLOURS[row.kind])
-            if can_draw
+            if supports_unicode
             else Text("#" * max(round(13 * share), share > 0))
         )
         comparison = verdict(section, row)

@@ -45,7 +45,7 @@ class RedboltRow(LockRow):
     }
 
     def __init__(self, lock_type: str, urls: Sequence[str], key: str, engine: str) -> None:
-        make = self.factories.get(lock_type) or OTHER_TYPES[lock_type]
+        make = self.factories.get(lock_type) or EXTRA_LOCK_FACTORIES[lock_type]
         super().__init__(self.title(lock_type, engine), make(urls, key, engine))
 
     @staticmethod
@@ -73,7 +73,7 @@ class _Latch:
 
 
 MULTI_LOCK_SIZE = 3  # the number of locks in the measured MultiLock
-OTHER_TYPES: Mapping[str, Callable[[Sequence[str], str, str], LockLike]] = {
+EXTRA_LOCK_FACTORIES: Mapping[str, Callable[[Sequence[str], str, str], LockLike]] = {
     "ReadWriteLock, read": lambda urls, key, engine: (
         redbolt.ReadWriteLock(urls[0], key, LEASE, engine=engine).read
     ),

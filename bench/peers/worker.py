@@ -82,7 +82,7 @@ class Glide:
             )
         )
         self._key = key
-        self._only_new = glide.ConditionalChange.ONLY_IF_DOES_NOT_EXIST
+        self._if_not_exists = glide.ConditionalChange.ONLY_IF_DOES_NOT_EXIST
         self._lease = glide.ExpirySet(glide.ExpiryType.MILLSEC, lease_ms)
         self._delete = self._client.delifeq
         try:
@@ -93,7 +93,9 @@ class Glide:
 
     def acquire(self, *, blocking: bool) -> bool:
         self._token = secrets.token_hex(16)
-        reply = self._client.set(self._key, self._token, conditional_set=self._only_new, expiry=self._lease)
+        reply = self._client.set(
+            self._key, self._token, conditional_set=self._if_not_exists, expiry=self._lease
+        )
         return reply == "OK"
 
     def release(self) -> None:

@@ -30,12 +30,12 @@ from bench.peers import CONTENTION_PEERS
 from bench.renew.leases import DEFAULT_WORKLOAD, Leases, Workload
 from redbolt.local import LocalNodes
 
-__all__ = ["CycleRow", "RenewedOrFixed", "main"]
+__all__ = ["CycleRow", "RenewalOverhead", "main"]
 
 NODES = 5
-QUICK = Workload(2_000, 6, 12)
+QUICK_WORKLOAD = Workload(2_000, 6, 12)
 FULL_PLAN, QUICK_PLAN = Plan(passes=30, seconds=0.25), Plan(passes=12, seconds=0.17)
-MIN_HOLD = 1.5
+MIN_HOLD_TO_LEASE_RATIO = 1.5
 """The minimum hold time, as a multiple of the lease duration."""
 
 LEASE = 30
@@ -68,19 +68,20 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
         "--leases",
         type=int,
         metavar="N",
-        help=f"leases to hold; default: {DEFAULT_WORKLOAD.leases:,}; quick: {QUICK.leases:,}",
+        help=f"leases to hold; default: {DEFAULT_WORKLOAD.leases:,}; quick: {QUICK_WORKLOAD.leases:,}",
     )
     add(
         "--lease",
         type=float,
         metavar="S",
-        help=f"lease duration; default: {DEFAULT_WORKLOAD.lease_s:g}; quick: {QUICK.lease_s:g}",
+        help=f"lease duration; default: {DEFAULT_WORKLOAD.lease_s:g}; quick: {QUICK_WORKLOAD.lease_s:g}",
     )
     add(
         "--seconds",
         type=float,
         metavar="S",
-        help=f"seconds to hold the leases; default: {DEFAULT_WORKLOAD.seconds:g}; quick: {QUICK.seconds:g}",
+        help=f"seconds to hold the leases; default: {DEFAULT_WORKLOAD.seconds:g};"
+        f" quick: {QUICK_WORKLOAD.seconds:g}",
     )
     add("--engine", choices=("native", "pure", "both"), default="both", help="engine to use; default: both")
     add(
@@ -124,13 +125,16 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     if any(value is not None and not 0 < value < 1e6 for value in values):
         parser.error("--leases, --lease, --seconds, --passes and --slice must be above 0 and below 1,000,000")
     load = workload(args)
-    if load.seconds < MIN_HOLD * load.lease_s:
-        parser.error(f"--seconds must be at least {MIN_HOLD:g} times --lease: {MIN_HOLD * load.lease_s:g}")
+    if load.seconds < MIN_HOLD_TO_LEASE_RATIO * load.lease_s:
+        parser.error(
+            f"--seconds must be at least {MIN_HOLD_TO_LEASE_RATIO:g} times --lease:"
+            f" {MIN_HOLD_TO_LEASE_RATIO * load.lease_s:g}"
+        )
     return args
 
 
 def workload(args: argparse.Namespace) -> Workload:
-    base = QUICK if args.quick else DEFAULT_WORKLOAD
+    base = QUICK_WORKLOAD if args.quick else DEFAULT_WORKLOAD
     return Workload(args.leases or base.leases, args.lease or base.lease_s, args.seconds or base.seconds)
 
 
@@ -168,13 +172,13 @@ class CycleRow:
         pass
 
 
-class RenewedOrFixed(Scenario):
+class RenewalOverhead(Scenario):
     """Compares the cycle with a renewed lease and with a fixed one, for each engine."""
 
     def __init__(self, setup: Setup) -> None:
         count = len(setup.urls)
         super().__init__(setup, f"cycle of a renewed lease, {'1 node' if count == 1 else f'{count} nodes'}")
-        self.best_pinning = "together" if count == 1 else "apart"
+        self.best_cpu_pinning = "together" if count == 1 else "apart"
         lock_type = "Lock" if count == 1 else "RedLock"
         self.fixed: dict[str, str] = {}
         """Maps each renewed-lease row to the matching fixed-lease row."""
@@ -203,8 +207,8 @@ def select_scenarios(args: argparse.Namespace, setup: Setup, nodes: LocalNodes) 
     if args.what != "cycle":
         yield Leases(setup, [*nodes], workload(args), CONTENTION_PEERS if args.peers else ())
     if args.what != "leases":
-        yield RenewedOrFixed(replace(setup, urls=setup.urls[:1]))
-        yield RenewedOrFixed(setup)
+        yield RenewalOverhead(replace(setup, urls=setup.urls[:1]))
+        yield RenewalOverhead(setup)
 
 
 def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
@@ -225,7 +229,7 @@ def measure(args: argparse.Namespace, argv: Sequence[str]) -> int:
         for scenario in scenarios:
             remarks = ["the quick form"] if args.quick else []
             if cores and pin:
-                how = scenario.best_pinning if pin == "best" or isinstance(scenario, Leases) else pin
+                how = scenario.best_cpu_pinning if pin == "best" or isinstance(scenario, Leases) else pin
                 cores.pin(how)
                 remarks.append("cores as they come" if how == "free" else f"pinned {how}")
             scenario.title += f" ({', '.join(remarks)})" if remarks else ""

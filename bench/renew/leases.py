@@ -181,7 +181,7 @@ class Leases(Scenario):
     A peer library holds fewer and shorter leases, on one server.
     """
 
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(
         self,

@@ -48,7 +48,7 @@ class LeaseHolder(Protocol):
         """Return the number of lost locks."""
 
 
-class Parent:
+class ParentPipe:
     """Reads requests from the parent process. At the end of the input this process exits."""
 
     def __init__(self) -> None:
@@ -238,7 +238,7 @@ def acquire_all(holder: LeaseHolder, key: str, leases: int, wait: Callable[[floa
 
 
 def main() -> None:
-    parent = Parent()
+    parent = ParentPipe()
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # redirect library output to stderr
 

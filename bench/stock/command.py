@@ -110,7 +110,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def entries(nodes: int, stop: bool) -> Iterator[RowSpec]:
+def row_specs(nodes: int, stop: bool) -> Iterator[RowSpec]:
     """Yield the rows for this server count. With ``stop``, skip libraries that hang on a stopped server."""
     lock = "redbolt Lock" if nodes == 1 else "redbolt RedLock"
     yield RowSpec(f"{lock}, one thread alone", "redbolt", alone=True)
@@ -136,17 +136,17 @@ def peers(nodes: int, required: bool) -> Iterator[RowSpec]:
     for peer in CONTENTION_PEERS:
         if not peer.runs_stock or peer.is_multi_node != (nodes > 1):
             continue
-        entry = RowSpec(peer.name, peer.library)
+        spec = RowSpec(peer.name, peer.library)
         try:
             if peer.packages:
-                entry.options["packages"] = environments.site_packages(peer.packages[0])
+                spec.options["packages"] = environments.site_packages(peer.packages[0])
             else:
-                entry.options["program"] = peer.program("stock_worker")
+                spec.options["program"] = peer.program("stock_worker")
         except Unavailable as error:
             if required:
                 raise Unavailable(f"{peer.name}: {error}") from None
-            entry.skip_reason = str(error)
-        yield entry
+            spec.skip_reason = str(error)
+        yield spec
 
 
 def main(argv: Sequence[str]) -> int:
@@ -169,7 +169,7 @@ def try_build_baseline(urls: Sequence[str]) -> Baseline | None:
 
 def run_and_report(args: argparse.Namespace, argv: Sequence[str]) -> int:
     """Run all rows and print the report."""
-    rows = [*entries(args.nodes, args.stop)]
+    rows = [*row_specs(args.nodes, args.stop)]
     if args.peers:
         rows += peers(args.nodes, required=not args.quick)
     with LocalNodes(args.nodes) as nodes:

@@ -87,7 +87,7 @@ def outage_figures(replies: Runs, stopped_ns: tuple[int, int] | None, start_ns: 
     return {"gap_ms": gap_ns / 1e6, "stalled": max(sales, default=0) <= after_ns}
 
 
-def _speeds(runs: Runs, others: Runs, key: str = "deductions") -> list[float]:
+def _rate_ratios(runs: Runs, others: Runs, key: str = "deductions") -> list[float]:
     """Return the rate ratio for each pass, or an empty list if ``others`` lacks a rate in any pass."""
     if not others or not all(other[key] for other in others):
         return []
@@ -102,13 +102,13 @@ def evaluate(runs: Runs, alone: Runs, locked: bool) -> Result:
         key: AGGREGATORS[key]([run[key] for run in runs])
         for key in (keys if locked else ("deductions", "oversold"))
     }
-    if speeds := _speeds(runs, runs, "cycles"):
+    if speeds := _rate_ratios(runs, runs, "cycles"):
         row["baseline"] = summary(speeds)
     if not locked:
         is_invalid = runs[0]["contenders"] > 1 and row["oversold"] <= 0
         note = "**nothing oversold: the contenders were never there at the same time**"
         return row | {"wrong": is_invalid, "notes": [note] if is_invalid else []}
-    if speeds := _speeds(runs, alone):
+    if speeds := _rate_ratios(runs, alone):
         row["alone"] = summary(speeds)
     is_invalid = any(run["oversold"] for run in runs)
     notes = {
@@ -144,14 +144,14 @@ def targets(
         if size == (100, 1, 1) and even:
             yield _at_most(1.1, "time max/median", median_of("uneven_times"))
         return
-    if size in MIN_CONTENDED_THROUGHPUT and (speeds := _speeds(runs, others["alone"])):
+    if size in MIN_CONTENDED_THROUGHPUT and (speeds := _rate_ratios(runs, others["alone"])):
         yield _at_least(MIN_CONTENDED_THROUGHPUT[size], "x alone", median(speeds))
     if size[:2] == (100, 1):
         yield _at_most(1.1, "at half-way", median_of("uneven_half"))
     if size == (100, 4, 5):
         yield _at_most(120, "p99 wait ms", median_of("wait_p99_ms"))
         yield _at_least(0.6, "processes min/max", median_of("process_share"))
-    if size == (100, 10, 1) and (speeds := _speeds(runs, others.get(PEER, ()))):
+    if size == (100, 10, 1) and (speeds := _rate_ratios(runs, others.get(PEER, ()))):
         yield _at_least(3, f"x {PEER}", median(speeds))
     if size in ((100, 4, 5), (100, 10, 1)):
         yield _at_most(0, "starved", max(run["starved"] for run in runs))

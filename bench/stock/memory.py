@@ -10,11 +10,11 @@ import redbolt
 from redbolt.local import LocalNodes
 
 ORDERS = 31_250  # 1,000,000 / 32, which gives the server's hash tables the same load factor as a million
-ARTICLES, SYNCS = 100_000, 30 * 24
+ITEM_COUNT, SYNCS_PER_MONTH = 100_000, 30 * 24
 CART = {"chair": 1, "lamp": 1, "table": 1}
 
 
-def megabytes(
+def memory_growth_mb(
     fill: Callable[[redbolt.Stock], object],
     prepare: Callable[[redbolt.Stock], object],
     log: str | None = None,
@@ -28,7 +28,7 @@ def megabytes(
         return (client.info("memory")["used_memory"] - before) / 1e6
 
 
-def deliver(stock: redbolt.Stock) -> None:
+def restock(stock: redbolt.Stock) -> None:
     stock.add(dict.fromkeys(CART, 10**6))
 
 
@@ -44,7 +44,7 @@ def sell_three(stock: redbolt.Stock) -> None:
 
 def sync(name: str) -> Callable[[redbolt.Stock], None]:
     def run(stock: redbolt.Stock) -> None:
-        for start in range(0, ARTICLES, 1000):
+        for start in range(0, ITEM_COUNT, 1000):
             stock.set({f"article-{start + number:06}": 25 for number in range(1000)}, id=f"{name}-{start}")
 
     return run
@@ -53,11 +53,11 @@ def sync(name: str) -> Callable[[redbolt.Stock], None]:
 def main() -> None:
     times = 10**6 / ORDERS
     rows = {
-        "a million orders of one item": times * megabytes(sell_one, deliver),
-        "with three items and a new customer each": times * megabytes(sell_three, deliver),
-        "and with an untrimmed log": times * megabytes(sell_three, deliver, "changes"),
-        "hourly sets of 100,000 items with ids, kept for 30 days": SYNCS
-        * megabytes(sync("next"), sync("first")),
+        "a million orders of one item": times * memory_growth_mb(sell_one, restock),
+        "with three items and a new customer each": times * memory_growth_mb(sell_three, restock),
+        "and with an untrimmed log": times * memory_growth_mb(sell_three, restock, "changes"),
+        "hourly sets of 100,000 items with ids, kept for 30 days": SYNCS_PER_MONTH
+        * memory_growth_mb(sync("next"), sync("first")),
     }
     for row, size in rows.items():
         print(f"{size:7,.0f} MB  {row}")

@@ -74,30 +74,30 @@ class RunConfig:
     stop: LocalNode | None = None
 
 
-def contender_groups(entry: RowSpec, config: RunConfig, key: str, stock: str) -> list[ContenderGroup]:
+def contender_groups(spec: RowSpec, config: RunConfig, key: str, stock: str) -> list[ContenderGroup]:
     """Distribute the contenders of a row evenly over its processes."""
-    contenders, processes = (1, 1) if entry.alone else (config.contenders, config.processes)
+    contenders, processes = (1, 1) if spec.alone else (config.contenders, config.processes)
     share = -(-config.work // contenders)
     # Without a lock, lost updates can raise the stock again, so the run cannot rely on it reaching zero.
-    max_sales = 2 * share if entry.library == "none" else share if config.even else config.work
-    kind = NodeJsContenderGroup if "program" in entry.options else ContenderGroup
+    max_sales = 2 * share if spec.library == "none" else share if config.even else config.work
+    kind = NodeJsContenderGroup if "program" in spec.options else ContenderGroup
     sizes = [len(range(first, contenders, processes)) for first in range(processes)]
-    return [kind(entry.library, entry.options, config.urls, key, stock, size, max_sales) for size in sizes]
+    return [kind(spec.library, spec.options, config.urls, key, stock, size, max_sales) for size in sizes]
 
 
-def run(entry: RowSpec, config: RunConfig, key: str) -> Result:
+def run(spec: RowSpec, config: RunConfig, key: str) -> Result:
     """Let the contenders of one row sell the stock, and return the figures.
 
     Raises:
         Unavailable: its library is missing.
     """
-    if entry.skip_reason:
-        raise Unavailable(entry.skip_reason)
+    if spec.skip_reason:
+        raise Unavailable(spec.skip_reason)
     stock, stopped_ns = f"{key}:stock", None
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
         client: Any = stack.enter_context(redis.Redis.from_url(config.urls[0]))
         client.set(stock, config.work)
-        call_workers = start(stack, contender_groups(entry, config, key, stock))
+        call_workers = start(stack, contender_groups(spec, config, key, stock))
         if missing := call_workers(methodcaller("prepare"), time.monotonic() + 2 * WARM_UP_TIMEOUT)[0].get(
             "missing"
         ):
@@ -134,37 +134,37 @@ def measure(
     def cycles() -> float:
         return baseline.run(BASELINE_SECONDS, sys.maxsize).rate if baseline else 0.0
 
-    runs_by_entry: dict[RowSpec, list[Result]] = {entry: [] for entry in rows}
+    runs_by_spec: dict[RowSpec, list[Result]] = {spec: [] for spec in rows}
     results: dict[RowSpec, Result] = {}
     keys = (f"bench:{os.getpid():07d}:{number:03d}" for number in count())
     for number in range(passes):
         first = number % len(rows)
-        for entry in [*rows[first:], *rows[:first]]:
-            if entry not in results:
-                begin(entry.title)
+        for spec in [*rows[first:], *rows[:first]]:
+            if spec not in results:
+                begin(spec.title)
                 try:
                     before = cycles()
-                    runs_by_entry[entry].append(
-                        run(entry, config, next(keys)) | {"cycles": (before + cycles()) / 2}
+                    runs_by_spec[spec].append(
+                        run(spec, config, next(keys)) | {"cycles": (before + cycles()) / 2}
                     )
                 except Unavailable as error:
-                    results[entry] = {"notes": [f"not run: {error}"]}
+                    results[spec] = {"notes": [f"not run: {error}"]}
                 except (RuntimeError, OSError, EOFError) as error:
-                    results[entry] = {
+                    results[spec] = {
                         "notes": [f"**broke: {str(error) or 'a worker ended'}**"],
                         "wrong": True,
                     }
             step()
-    complete = {entry: runs for entry, runs in runs_by_entry.items() if entry not in results}
-    alone = {entry.group: runs for entry, runs in complete.items() if entry.alone}
-    by_library = {entry.library: runs for entry, runs in complete.items()}
+    complete = {spec: runs for spec, runs in runs_by_spec.items() if spec not in results}
+    alone = {spec.group: runs for spec, runs in complete.items() if spec.alone}
+    by_library = {spec.library: runs for spec, runs in complete.items()}
     size = config.contenders, config.processes, len(config.urls)
-    for entry, runs in complete.items():
-        base = alone.get(entry.group, [])
-        results[entry] = evaluate(runs, base, locked=entry.library != "none")
-        if entry.library == "redbolt" and not entry.alone:
-            results[entry]["targets"] = [*targets(entry.options, size, runs, by_library | {"alone": base})]
-    table = [{"row": entry.title, "targets": [], "wrong": False, **results[entry]} for entry in rows]
-    if rates := [each["cycles"] for runs in runs_by_entry.values() for each in runs if each["cycles"]]:
+    for spec, runs in complete.items():
+        base = alone.get(spec.group, [])
+        results[spec] = evaluate(runs, base, locked=spec.library != "none")
+        if spec.library == "redbolt" and not spec.alone:
+            results[spec]["targets"] = [*targets(spec.options, size, runs, by_library | {"alone": base})]
+    table = [{"row": spec.title, "targets": [], "wrong": False, **results[spec]} for spec in rows]
+    if rates := [each["cycles"] for runs in runs_by_spec.values() for each in runs if each["cycles"]]:
         table.append({"row": BASELINE, "deductions": median(rates), "targets": [], "wrong": False})
     return table

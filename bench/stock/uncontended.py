@@ -15,7 +15,7 @@ import redbolt
 from bench.cycles.scenarios import Result
 from bench.harness.runner import LEASE, Plan, interleave, latency_percentiles, ratios, summary, usable_slices
 from bench.usage.callers import Caller
-from bench.usage.sales import STOCK, deduct
+from bench.usage.sales import INITIAL_STOCK, deduct
 
 __all__ = ["ENGINES", "LEGEND", "TITLE", "measure"]
 
@@ -50,7 +50,7 @@ def measure(url: str, engine: str, passes: int) -> Result:
             deduct(stock, client)
 
     with closing(redis.Redis.from_url(url)) as client:
-        client.set(stock, STOCK)
+        client.set(stock, INITIAL_STOCK)
         callers = [Caller(call.__name__, call) for call in (cycle, transaction, section)]
         slices = interleave(callers, replace(PLAN, passes=PLAN.passes * passes), lambda: None)
     cause = next((done.cause for each in slices.values() for done in each if done.cause), "")

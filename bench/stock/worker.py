@@ -43,7 +43,7 @@ class ContenderStats:
         self.wait_ns.append(self.entered_ns - self.requested_ns)
 
 
-def _prefer_packages(packages: str) -> None:
+def _prepend_import_path(packages: str) -> None:
     """Give this folder priority for imports, so that the peer also gets its pinned redis-py version."""
     sys.path.insert(0, packages)
     for name in [name for name in sys.modules if name.partition(".")[0] == "redis"]:
@@ -77,7 +77,7 @@ class ContenderGroup:
     def prepare(self) -> dict[str, str]:
         """Open the connections and create the locks. If the library is unusable, return the reason."""
         if packages := self.options.get("packages"):
-            _prefer_packages(packages)
+            _prepend_import_path(packages)
         try:
             self._callers = self._start_tasks() if "loop" in self.options else self._start_threads()
         except (ImportError, lock_adapters.Unsupported) as error:

@@ -12,7 +12,7 @@ import redis.lock
 
 import redbolt
 from bench.harness.runner import Plan, interleave, ratios, summary
-from bench.switch.request_rows import LEASE, Requests, installed
+from bench.switch.request_rows import LEASE, RequestRow, compat_installed
 from redbolt.compat import redis_py
 from redbolt.local import LocalCluster
 
@@ -25,17 +25,17 @@ STEPS = 4 * 4 + 3
 """The progress steps per pass: four rows for each of four client types, and three for `FALLBACK_CLIENT`."""
 
 
-class Subclass(redis.Redis):
+class SubclassedClient(redis.Redis):
     def hget(self, *arguments: Any) -> Any:
         return super().hget(*arguments)
 
 
-class Retrying(redis.Redis):
+class ExecuteOverrideClient(redis.Redis):
     def execute_command(self, *arguments: Any, **options: Any) -> Any:
         return super().execute_command(*arguments, **options)
 
 
-class Wrapper:
+class ForwardingWrapper:
     def __init__(self, client: redis.Redis) -> None:
         self._client = client
 
@@ -50,26 +50,26 @@ def measure(url: str, plan: Plan, step: Callable[[], None]) -> dict[str, dict[st
         plain = stack.enter_context(redis.Redis.from_url(url))
         clients = {
             "plain": plain,
-            "subclass": stack.enter_context(Subclass.from_url(url)),
-            "forwarding wrapper": Wrapper(plain),
+            "subclass": stack.enter_context(SubclassedClient.from_url(url)),
+            "forwarding wrapper": ForwardingWrapper(plain),
             "cluster": stack.enter_context(
                 redis.RedisCluster.from_url(cluster.url.replace("cluster", "redis").split(",")[0])
             ),
-            FALLBACK_CLIENT: stack.enter_context(Retrying.from_url(url)),
+            FALLBACK_CLIENT: stack.enter_context(ExecuteOverrideClient.from_url(url)),
         }
         stack.callback(redbolt.close)
         return {
-            kind: _speeds(client, kind == FALLBACK_CLIENT, plan, step) for kind, client in clients.items()
+            kind: _speedups(client, kind == FALLBACK_CLIENT, plan, step) for kind, client in clients.items()
         }
 
 
-def _speeds(client: Any, falls_back: bool, plan: Plan, step: Callable[[], None]) -> dict[str, float]:
-    def row(name: str, lock_class: Any, **options: Any) -> Requests:
-        return Requests(name, partial(lock_class, client, timeout=LEASE), "order:", **options)
+def _speedups(client: Any, falls_back: bool, plan: Plan, step: Callable[[], None]) -> dict[str, float]:
+    def row(name: str, lock_class: Any, **options: Any) -> RequestRow:
+        return RequestRow(name, partial(lock_class, client, timeout=LEASE), "order:", **options)
 
     rows = [
         row(REDIS_PY, redis.lock.Lock),
-        row(MIGRATION_PATHS[0], redis.lock.Lock, slice_context=installed),
+        row(MIGRATION_PATHS[0], redis.lock.Lock, slice_context=compat_installed),
         row(MIGRATION_PATHS[1], redis_py.Lock),
     ]
     if not falls_back:

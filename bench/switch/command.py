@@ -22,7 +22,7 @@ from bench.switch import client_types, contended, unconfirmed_release
 from redbolt.local import LocalNodes
 
 ADDED_RTT = 0.0005  # the added round-trip time in seconds
-CONTENDED_ROWS = contended.REDIS_PY, contended.INSTALLED, contended.COMPAT, contended.HALF_SWITCHED
+CONTENDED_ROWS = contended.REDIS_PY, contended.INSTALLED, contended.COMPAT, contended.HALF_MIGRATED
 
 
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
@@ -43,7 +43,7 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def table_of_clients(speeds: dict[str, dict[str, float]]) -> Table:
+def client_speedup_table(speeds: dict[str, dict[str, float]]) -> Table:
     table = Table(
         "client",
         *client_types.MIGRATION_PATHS,
@@ -57,7 +57,7 @@ def table_of_clients(speeds: dict[str, dict[str, float]]) -> Table:
     return table
 
 
-def table_of_waits(waits: dict[str, contended.Waits]) -> Table:
+def wait_time_table(waits: dict[str, contended.Waits]) -> Table:
     title = (
         f"Wait in ms: {contended.RATE} requests per second, {contended.WORKERS} workers, "
         f"+{ADDED_RTT * 1000} ms RTT"
@@ -70,7 +70,7 @@ def table_of_waits(waits: dict[str, contended.Waits]) -> Table:
     return table
 
 
-def table_of_releases(times: dict[str, float]) -> Table:
+def release_mode_table(times: dict[str, float]) -> Table:
     title = f"Uncontended lock, +{ADDED_RTT * 1000} ms RTT"
     table = Table("lock", "microseconds", "speed", title=title, box=None)
     reference_times: dict[str, float] = {}
@@ -96,7 +96,7 @@ def main(argv: Sequence[str]) -> int:
                     pinned.enter_context(closing(CpuPinning([node.url]))).pin("together")
                 figures["clients"] = speeds = client_types.measure(node.url, plan, progress.step)
             progress.end()
-            console.print(table_of_clients(speeds))
+            console.print(client_speedup_table(speeds))
 
         if args.only in (None, "busy"):
             [url] = start_delay_proxy(stack, ADDED_RTT, [str(node.port)])
@@ -106,7 +106,7 @@ def main(argv: Sequence[str]) -> int:
             )
             progress.end()
             figures["busy"] = {row: each._asdict() for row, each in waits.items()}
-            console.print(table_of_waits(waits))
+            console.print(wait_time_table(waits))
 
         if args.only in (None, "release"):
             urls = start_delay_proxy(stack, ADDED_RTT, [str(each.port) for each in nodes])
@@ -114,7 +114,7 @@ def main(argv: Sequence[str]) -> int:
             progress = Progress(unconfirmed_release.ROW_COUNT * (plan.passes + 1))
             figures["release"] = times = unconfirmed_release.measure(urls, plan, progress.step)
             progress.end()
-            console.print(table_of_releases(times))
+            console.print(release_mode_table(times))
 
     if args.json == "-":
         print(json.dumps(figures))

@@ -18,19 +18,19 @@ import redis
 
 import redbolt
 from bench.harness.runner import pass_order
-from bench.switch.request_rows import LEASE, installed
+from bench.switch.request_rows import LEASE, compat_installed
 from bench.workers import pools
 from redbolt.compat import redis_py
 
 __all__ = [
     "COMPAT",
-    "HALF_SWITCHED",
+    "HALF_MIGRATED",
     "INSTALLED",
     "LOCK",
     "PEER",
     "RATE",
     "REDIS_PY",
-    "TUNED",
+    "REDIS_PY_FAST_POLL",
     "WORKERS",
     "Waits",
     "measure",
@@ -40,8 +40,8 @@ WORKERS = 16
 RATE = 90  # requests per second, over all workers
 HOLD = 0.005  # how long each request holds the lock, in seconds
 LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
-REDIS_PY, TUNED, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
-HALF_SWITCHED = "redis-py, half switched"
+REDIS_PY, REDIS_PY_FAST_POLL, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
+HALF_MIGRATED = "redis-py, half switched"
 """In this row, half of the workers have called `install`. Only the other half's waits are measured."""
 
 
@@ -68,8 +68,8 @@ class Worker:
         client = redis.Redis.from_url(self.url)
         redis_py_lock = partial(client.lock, self.name, LEASE)
         locks = {
-            **dict.fromkeys((REDIS_PY, INSTALLED, HALF_SWITCHED), redis_py_lock),
-            TUNED: partial(redis_py_lock, sleep=0.005),
+            **dict.fromkeys((REDIS_PY, INSTALLED, HALF_MIGRATED), redis_py_lock),
+            REDIS_PY_FAST_POLL: partial(redis_py_lock, sleep=0.005),
             COMPAT: partial(redis_py.Lock, client, self.name, LEASE),
             LOCK: partial(redbolt.Lock, client, self.name),
         }
@@ -78,14 +78,14 @@ class Worker:
             locks[PEER] = partial(importlib.import_module("redis_lock").Lock, client, self.name, expire=LEASE)
         return locks
 
-    def _is_switched(self, row: str) -> bool:
-        return row == INSTALLED or (row == HALF_SWITCHED and self.number % 2 == 1)
+    def _is_migrated(self, row: str) -> bool:
+        return row == INSTALLED or (row == HALF_MIGRATED and self.number % 2 == 1)
 
     def warm_up(self, rows: Sequence[str]) -> None:
         """Connect and load the scripts, using an uncontended lock."""
         name = self.name
         for row in rows:
-            with installed() if self._is_switched(row) else nullcontext():
+            with compat_installed() if self._is_migrated(row) else nullcontext():
                 lock = self._locks[row]
                 arguments = [f"{name}:{self.number}" if each == name else each for each in lock.args]
                 with lock.func(*arguments, **lock.keywords):
@@ -96,13 +96,13 @@ class Worker:
         rng = random.Random(seed * WORKERS + self.number)
         waits = []
         due = start
-        with installed() if self._is_switched(row) else nullcontext():
+        with compat_installed() if self._is_migrated(row) else nullcontext():
             while (due := due + rng.expovariate(RATE / WORKERS)) < start + seconds:
                 time.sleep(max(0.0, due - time.monotonic()))
                 with self._locks[row]():
                     waits.append(time.monotonic() - due)
                     time.sleep(HOLD)
-        return [] if row == HALF_SWITCHED and self._is_switched(row) else waits
+        return [] if row == HALF_MIGRATED and self._is_migrated(row) else waits
 
 
 def measure(

@@ -15,10 +15,10 @@ from time import perf_counter
 import redis
 
 import redbolt
-from bench.switch.request_rows import LEASE, Requests, installed
+from bench.switch.request_rows import LEASE, RequestRow, compat_installed
 from redbolt.local import LocalNodes
 
-LOCKS = 640
+TOTAL_ACQUIRES = 640
 """The total number of acquires in one measurement, divided among all callers."""
 
 
@@ -34,16 +34,16 @@ def main() -> None:
         redis.Redis.from_url(node.url, max_connections=options.pool) as client,
         ThreadPoolExecutor(options.callers) as callers,
     ):
-        rows = [Requests("", partial(client.lock, timeout=LEASE), "order:") for _ in range(options.callers)]
+        rows = [RequestRow("", partial(client.lock, timeout=LEASE), "order:") for _ in range(options.callers)]
 
         def seconds() -> float:
             start = perf_counter()
-            list(callers.map(lambda row: row.run(LEASE, max(1, LOCKS // len(rows))), rows))
+            list(callers.map(lambda row: row.run(LEASE, max(1, TOTAL_ACQUIRES // len(rows))), rows))
             return perf_counter() - start
 
         def speed() -> float:
             theirs = seconds()
-            with installed():
+            with compat_installed():
                 return theirs / seconds()
 
         speed()  # a warm-up run opens the connections

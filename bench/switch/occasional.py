@@ -15,7 +15,7 @@ import redis
 import redbolt.compat
 from bench.harness.runner import Slice
 from bench.switch.contended import INSTALLED, REDIS_PY
-from bench.switch.request_rows import LEASE, Requests
+from bench.switch.request_rows import LEASE, RequestRow
 from bench.workers import pools
 
 __all__ = ["INTERVAL", "measure"]
@@ -24,7 +24,7 @@ INTERVAL = 3  # the interval between a worker's acquires, in seconds
 LOCK = "Lock"
 ROWS = (REDIS_PY, INSTALLED, LOCK)
 WORKERS_PER_ROW = 20
-WARM_UP = 20  # the number of acquire/release cycles in the warm-up pass
+WARM_UP_CYCLES = 20  # the number of acquire/release cycles in the warm-up pass
 
 
 @dataclass
@@ -40,12 +40,12 @@ class Worker:
     offset: float
 
     @cached_property
-    def _requests(self) -> Requests:
+    def _requests(self) -> RequestRow:
         if self.row == INSTALLED:
             redbolt.compat.install()
         client = redis.Redis.from_url(self.url)
         make = partial(redbolt.Lock, client) if self.row == LOCK else partial(client.lock, timeout=LEASE)
-        return Requests(self.row, make, self.prefix)
+        return RequestRow(self.row, make, self.prefix)
 
     def lock(self, start: float, cycles: int) -> array[int]:
         """Sleep until this worker's offset in the pass, run the cycles, and return their times in ns."""
@@ -68,7 +68,7 @@ def measure(url: str, prefix: str, passes: int, step: Callable[[], None]) -> dic
     with ExitStack() as stack:
         call_workers = pools.start(stack, workers)
         start = time.monotonic()
-        call_workers(methodcaller("lock", start, WARM_UP), start + INTERVAL)
+        call_workers(methodcaller("lock", start, WARM_UP_CYCLES), start + INTERVAL)
 
         for _ in range(passes):
             start = max(start + INTERVAL, time.monotonic())

@@ -13,7 +13,7 @@ from typing import Any
 import redbolt.compat
 from bench.harness.runner import Slice
 
-__all__ = ["IDLE_TIME", "LEASE", "Requests", "TaskRequests", "installed"]
+__all__ = ["IDLE_TIME", "LEASE", "AsyncRequestRow", "RequestRow", "compat_installed"]
 
 LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
 IDLE_TIME = 0.001
@@ -21,7 +21,7 @@ IDLE_TIME = 0.001
 
 
 @contextmanager
-def installed() -> Iterator[None]:
+def compat_installed() -> Iterator[None]:
     """Apply `redbolt.compat.install` for one slice, so that redis-py's own lock can run in the next."""
     undo = redbolt.compat.install()
     try:
@@ -30,7 +30,7 @@ def installed() -> Iterator[None]:
         undo()
 
 
-class Requests:
+class RequestRow:
     """A `bench.harness.runner` row that times an empty ``with`` block on a new lock for each request.
 
     Args:
@@ -74,8 +74,8 @@ class Requests:
         """Do nothing: the caller owns the clients."""
 
 
-class TaskRequests(Requests):
-    """Like `Requests`, but uses ``async with`` on an event loop that the caller owns."""
+class AsyncRequestRow(RequestRow):
+    """Like `RequestRow`, but uses ``async with`` on an event loop that the caller owns."""
 
     def __init__(
         self, name: str, make: Callable[[str], Any], prefix: str, loop: asyncio.AbstractEventLoop

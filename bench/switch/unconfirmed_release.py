@@ -17,7 +17,7 @@ import redbolt
 import redbolt.asyncio
 from bench.baselines.baseline import connect, pack
 from bench.harness.runner import Plan, interleave, latency_percentiles
-from bench.switch.request_rows import IDLE_TIME, LEASE, Requests, TaskRequests
+from bench.switch.request_rows import IDLE_TIME, LEASE, AsyncRequestRow, RequestRow
 
 __all__ = ["ROW_COUNT", "measure"]
 
@@ -45,11 +45,11 @@ def measure(urls: Sequence[str], plan: Plan, step: Callable[[], None]) -> dict[s
         stack.callback(lambda: loop.run_until_complete(async_client.aclose()))
         stack.callback(redbolt.close)
 
-        def thread(name: str, make: Any, *arguments: Any, **options: Any) -> Requests:
-            return Requests(name, partial(make, *arguments, **options), "order:", idle_time=IDLE_TIME)
+        def thread(name: str, make: Any, *arguments: Any, **options: Any) -> RequestRow:
+            return RequestRow(name, partial(make, *arguments, **options), "order:", idle_time=IDLE_TIME)
 
-        def task(name: str, make: Any, *arguments: Any, **options: Any) -> Requests:
-            return TaskRequests(name, partial(make, *arguments, **options), "order:", loop)
+        def task(name: str, make: Any, *arguments: Any, **options: Any) -> RequestRow:
+            return AsyncRequestRow(name, partial(make, *arguments, **options), "order:", loop)
 
         rows = [
             thread("threads: redis-py", client.lock, timeout=LEASE),

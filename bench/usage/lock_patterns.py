@@ -27,8 +27,8 @@ __all__ = ["LockCreation", "LockPatterns", "NewRedLockPerCall", "UncontendedThre
 
 LEASE = 30
 """The lease in seconds for redis-py's lock and its replacements, which otherwise never expire."""
-THREADS = (8, 64, 256)
-ARTICLES = 1000
+THREAD_COUNTS = (8, 64, 256)
+ITEM_COUNT = 1000
 REDIS_PY = "redis-py: with client.lock(name)"
 PLAIN, ASYNC_PLAIN = "with Lock(client, name)", "async with Lock(client, name)"
 MAX_RATIO_TO_PLAIN = {
@@ -48,7 +48,7 @@ MAX_RATIO_TO_PLAIN = {
 """The highest allowed time for each row, as a multiple of a plain ``with`` or ``async with`` block."""
 NOTE = f"""\
 Rows that show code make a new lock with a new name each time, with default options and garbage collection on.
-redis-py's lock and its replacements get timeout={LEASE}. Sales rotate over {ARTICLES:,} items. Each row is
+redis-py's lock and its replacements get timeout={LEASE}. Sales rotate over {ITEM_COUNT:,} items. Each row is
 compared with the redis-py row above it."""
 
 LockFactory = Callable[[str], Any]
@@ -225,17 +225,17 @@ class LockPatterns(Table):
         prefix = self.prefix
 
         def by_redis_py(number: int) -> None:
-            stock = f"{prefix}:stock:{number % ARTICLES}"
+            stock = f"{prefix}:stock:{number % ITEM_COUNT}"
             with client.lock(f"{stock}:lock", timeout=LEASE):
                 client.set(stock, int(client.get(stock) or 0) - 1)
 
         def by_transaction(number: int) -> None:
-            stock = f"{prefix}:stock:{number % ARTICLES}"
+            stock = f"{prefix}:stock:{number % ITEM_COUNT}"
             with redbolt.Lock(client, f"{stock}:lock").transaction(stock) as tx:
                 tx[stock] = int(tx[stock] or 0) - 1
 
         def by_update(number: int) -> None:
-            stock = f"{prefix}:stock:{number % ARTICLES}"
+            stock = f"{prefix}:stock:{number % ITEM_COUNT}"
             redbolt.Lock(client, f"{stock}:lock").update(
                 lambda tx: tx.set(stock, int(tx[stock] or 0) - 1), stock
             )
@@ -338,7 +338,7 @@ class LockCreation(Table):
     """Measures the time and memory needed to create a lock object, without acquiring it."""
 
     note = NOTE
-    scale = 1.0, 0.1
+    plan_scale = 1.0, 0.1
     peer = "redis-py: client.lock(name)"
 
     def __init__(self, setup: Setup) -> None:
@@ -367,8 +367,8 @@ class NewRedLockPerCall(Table):
     """Compares creating a new RedLock for each call with reusing one object."""
 
     note = NOTE
-    best_pinning = "apart"
-    speed_key = "speed_kept"
+    best_cpu_pinning = "apart"
+    speedup_key = "speed_kept"
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, f"a new RedLock each time, {len(setup.urls)} nodes")
@@ -402,9 +402,9 @@ class UncontendedThreads(Table):
     """Threads that share a client, and never contend for the same lock."""
 
     note = NOTE
-    best_pinning = "free"
+    best_cpu_pinning = "free"
     concurrent = True
-    scale = 0.25, 1.5
+    plan_scale = 0.25, 1.5
 
     def __init__(self, setup: Setup, threads: int) -> None:
         self._threads = threads
@@ -432,7 +432,7 @@ def tables(setup: Setup) -> Iterator[Table]:
     yield LockCreation(setup)
     if len(setup.urls) > 1:
         yield NewRedLockPerCall(setup)
-    for threads in THREADS:
+    for threads in THREAD_COUNTS:
         yield UncontendedThreads(setup, threads)
 
 

@@ -26,7 +26,7 @@ class RateLimiters(Table):
     """Measures rate limiter latency for a single caller that stays below the limit."""
 
     note = NOTE
-    scale = 5.0, 0.25  # run for several seconds, so that earlier calls expire from the rate window
+    plan_scale = 5.0, 0.25  # run for several seconds, so that earlier calls expire from the rate window
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(replace(setup, peers=LIMITERS), "a granted call of a rate limiter")

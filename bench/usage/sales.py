@@ -15,11 +15,11 @@ from bench.harness.runner import Slice
 from bench.usage.callers import Call, Caller, TaskCallers, ThreadCallers
 from bench.usage.table import RowSpec, Table
 
-__all__ = ["SCRIPT", "STOCK", "Sales", "SoldOut", "audit", "deduct"]
+__all__ = ["INITIAL_STOCK", "SCRIPT", "Sales", "SoldOut", "deduct", "verify_sales"]
 
 CONTENDERS = 100
-STOCK = 10**9
-TARGETS = {"update": 3.0, "with": 0.8}
+INITIAL_STOCK = 10**9
+MIN_SPEEDUP_BY_STYLE = {"update": 3.0, "with": 0.8}
 SCRIPT = """
 local left = tonumber(redis.call('get', KEYS[1]))
 if left < 1 then return redis.error_reply('sold out') end
@@ -45,12 +45,12 @@ def deduct(stock: str, tx: Any) -> int:
     return left - 1
 
 
-def audit(remainders: list[int], left: int) -> None:
+def verify_sales(remainders: list[int], left: int) -> None:
     """Raise an error unless every sale saw a different remaining count and reduced the stock by one."""
     sales, distinct = len(remainders), len(set(remainders))
-    if not sales == distinct == STOCK - left:
+    if not sales == distinct == INITIAL_STOCK - left:
         raise RuntimeError(
-            f"the stock fell by {STOCK - left:,} in {sales:,} sales of {distinct:,} distinct units"
+            f"the stock fell by {INITIAL_STOCK - left:,} in {sales:,} sales of {distinct:,} distinct units"
         )
 
 
@@ -58,10 +58,10 @@ class Sales(Table):
     """All contenders of one process sell the same item."""
 
     note = NOTE
-    best_pinning = "free"
+    best_cpu_pinning = "free"
     concurrent = True
-    speed_key = "speed_script"
-    scale = 0.6, 2.0
+    speedup_key = "speed_script"
+    plan_scale = 0.6, 2.0
 
     def __init__(self, setup: Setup, contenders: int = CONTENDERS) -> None:
         self._contenders = contenders
@@ -70,16 +70,16 @@ class Sales(Table):
         self._stock = f"{setup.key()}:stock"
         self._options = {"engine": setup.engines[0]} if setup.is_engine_forced else {}
         super().__init__(setup, f"{contenders} contenders for one item")
-        self._auditor = self.client()
+        self._stock_client = self.client()
 
     def row_specs(self) -> Iterator[RowSpec]:
         engine = self._options.get("engine") or redbolt.engine().name
         for kind in ("threads", "tasks"):
             script = f"{kind}, Lua script"
             yield RowSpec(script, partial(self._row, kind, "script", True))
-            for style, reuses_lock in product(TARGETS, (True, False)):
+            for style, reuses_lock in product(MIN_SPEEDUP_BY_STYLE, (True, False)):
                 name = f"{kind}, {style}, {'kept' if reuses_lock else 'new'} lock"
-                target = TARGETS[style] if engine == "native" else 0.0
+                target = MIN_SPEEDUP_BY_STYLE[style] if engine == "native" else 0.0
                 yield RowSpec(name, partial(self._row, kind, style, reuses_lock), script, target, engine)
 
     def _row(self, kind: str, style: str, reuses_lock: bool, name: str) -> Caller:
@@ -93,17 +93,17 @@ class Sales(Table):
         lock = (lambda: shared) if reuses_lock else new_lock
         sell = partial(deduct, self._stock)
         if style == "with":
-            call = self._block(lock, sell, tasks)
+            call = self._transaction_call(lock, sell, tasks)
         elif style == "update":
-            call = self._request(lambda: lock().update(sell, self._stock), tasks)
+            call = self._request_call(lambda: lock().update(sell, self._stock), tasks)
         else:
-            call = self._request(partial(client.register_script(SCRIPT), [self._stock]), tasks)
+            call = self._request_call(partial(client.register_script(SCRIPT), [self._stock]), tasks)
         arguments = name, call, self._contenders
         row = self._callers[name] = TaskCallers(*arguments, self.loop) if tasks else ThreadCallers(*arguments)
-        row.slice_context = self._audited
+        row.slice_context = self._fill_and_verify_stock
         return row
 
-    def _request(self, send: Callable[[], Any], tasks: bool) -> Call:
+    def _request_call(self, send: Callable[[], Any], tasks: bool) -> Call:
         record_sale = self._remainders.append
 
         async def in_task(number: int) -> None:
@@ -111,7 +111,7 @@ class Sales(Table):
 
         return in_task if tasks else lambda number: record_sale(send())
 
-    def _block(self, lock: Callable[[], Any], sell: Callable[[Any], int], tasks: bool) -> Call:
+    def _transaction_call(self, lock: Callable[[], Any], sell: Callable[[Any], int], tasks: bool) -> Call:
         stock, record_sale = self._stock, self._remainders.append
 
         def in_thread(number: int) -> None:
@@ -127,16 +127,16 @@ class Sales(Table):
         return in_task if tasks else in_thread
 
     @contextmanager
-    def _audited(self) -> Iterator[None]:
+    def _fill_and_verify_stock(self) -> Iterator[None]:
         """Fill the stock, and afterwards check it against the remaining counts that the contenders saw."""
         self._remainders.clear()
-        self._auditor.set(self._stock, STOCK)
+        self._stock_client.set(self._stock, INITIAL_STOCK)
         try:
             yield
-            left = int(self._auditor.get(self._stock) or 0)
+            left = int(self._stock_client.get(self._stock) or 0)
         finally:
-            self._auditor.delete(self._stock)
-        audit(self._remainders, left)
+            self._stock_client.delete(self._stock)
+        verify_sales(self._remainders, left)
 
     def evaluate(self, name: str, slices: dict[str, list[Slice]]) -> Result:
         row = super().evaluate(name, slices)

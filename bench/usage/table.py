@@ -42,18 +42,21 @@ class RowSpec:
 class Table(Scenario):
     """Runs the rows that ``--rows`` and ``--engine`` select, plus their reference rows and the C baseline."""
 
-    best_pinning = "together"
+    best_cpu_pinning = "together"
     note: str
     """An explanation of the table, printed below the report."""
     concurrent = False
     """Whether each row has concurrent callers. If so, rows are compared by throughput instead of latency."""
-    speed_key = "speed_redis_py"
-    scale = 1.0, 0.25
+    speedup_key = "speed_redis_py"
+    plan_scale = 1.0, 0.25
     """The factors by which this table scales the run's pass count and slice length."""
 
     def __init__(self, setup: Setup, title: str) -> None:
         super().__init__(setup, title)
-        passes, seconds = max(1, round(self.plan.passes * self.scale[0])), self.plan.seconds * self.scale[1]
+        passes, seconds = (
+            max(1, round(self.plan.passes * self.plan_scale[0])),
+            self.plan.seconds * self.plan_scale[1],
+        )
         self.plan = replace(self.plan, passes=passes, seconds=seconds, gc_enabled=True)
         self.url, self.prefix = setup.urls[0], setup.key()
         self.stack = ExitStack()
@@ -104,7 +107,7 @@ class Table(Scenario):
             row["baseline"] = summary(ratios(row_slices, baseline, rate if self.concurrent else p50))
         if peer := slices.get(spec.peer):
             speed = summary(ratios(row_slices, peer, rate) if self.concurrent else ratios(peer, row_slices))
-            row |= {self.speed_key: speed, "peer": spec.peer}
+            row |= {self.speedup_key: speed, "peer": spec.peer}
             if spec.target:
                 row["targets"].append(at_least(spec.target, "as fast", speed["median"]))
         return row

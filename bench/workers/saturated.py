@@ -87,7 +87,7 @@ class SaturatedLock(Scenario):
     """One load on one lock, for redbolt and its peers."""
 
     note = NOTE
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(self, setup: Setup, load: Load) -> None:
         super().__init__(

@@ -40,7 +40,7 @@ REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock
 LUA_WITH_ID = "Lua script with an order id"
 REDLOCK_PY = "redlock-py"
 LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
-BETWEEN_REQUESTS = 0.002  # seconds
+THINK_TIME = 0.002  # seconds
 SCRIPT_WITH_ID = """
 local before = redis.call('get', KEYS[2])
 if before then return tonumber(before) end
@@ -194,7 +194,7 @@ class Shop:
                     entered = time.monotonic()
                     time.sleep(seconds)
                     holds.append(Hold(requested, entered, time.monotonic()))
-                time.sleep(BETWEEN_REQUESTS)
+                time.sleep(THINK_TIME)
             return holds
 
         with ThreadPoolExecutor(self.threads) as pool:

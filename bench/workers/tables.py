@@ -20,7 +20,7 @@ from bench.cycles.scenarios import Result, Scenario, Setup, at_least
 from bench.harness import environments
 from bench.harness.delay import start_delay_proxy
 from bench.harness.names import is_selected
-from bench.usage.sales import STOCK, audit
+from bench.usage.sales import INITIAL_STOCK, verify_sales
 from bench.workers.pools import Sell, gunicorn, processes
 from bench.workers.results import failed_row, measured_row
 from bench.workers.saturated import LOADS, SaturatedLock
@@ -67,7 +67,7 @@ class Workers(Scenario):
     """The table for one worker count: on loopback, with ``delay`` seconds of added RTT, or behind HTTP."""
 
     note = NOTE
-    best_pinning = "free"
+    best_cpu_pinning = "free"
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class Workers(Scenario):
         with ExitStack() as stack:
             shop = self._shop
             servers = [stack.enter_context(redis.Redis.from_url(url)) for url in shop.urls]
-            servers[0].set(shop.stock, STOCK)
+            servers[0].set(shop.stock, INITIAL_STOCK)
             stack.callback(servers[0].delete, shop.stock)
             stack.callback(shop.delete_orders, servers[0])
             if self.delay:
@@ -138,7 +138,7 @@ class Workers(Scenario):
             time.sleep(max(0, when - time.monotonic()))
             return sum(server.info("stats").get("total_reads_processed", 0) for server in used)
 
-        servers[0].set(self._shop.stock, STOCK)
+        servers[0].set(self._shop.stock, INITIAL_STOCK)
         begin = time.monotonic() + WARM_UP
         end = begin + self.plan.seconds
         with ThreadPoolExecutor(1) as thread:
@@ -146,7 +146,7 @@ class Workers(Scenario):
             sales = sell(name, end)
             before, after = reads
         self._shop.delete_orders(servers[0])
-        audit([sale.left for sale in sales], int(servers[0].get(self._shop.stock)))
+        verify_sales([sale.left for sale in sales], int(servers[0].get(self._shop.stock)))
         return slice_figures(sales, self.count, begin, end, max(0, after - before - len(used)))
 
     def rate(self, name: str) -> float:

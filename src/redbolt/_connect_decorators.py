@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from redbolt._base.connected import Connected, without_defaults
-from redbolt._jobs.options import LEADER_DEFAULTS, ONCE_DEFAULTS
+from redbolt._jobs.options import LEADER_INHERITED_OPTIONS, ONCE_INHERITED_OPTIONS
 from redbolt._profile.keywords import IdempotentKeywords, LockedKeywords
 from redbolt.decorator import locked
 from redbolt.idempotency import idempotent
@@ -69,7 +69,7 @@ def _as_method(function: F, inherited: Container[str]) -> F:
 
 def leader_method(function: F) -> F:
     """Turn a `leader` function into a method of the object that `connect` returns."""
-    return _as_method(function, LEADER_DEFAULTS)
+    return _as_method(function, LEADER_INHERITED_OPTIONS)
 
 
 class WithDecorators(Connected):
@@ -78,5 +78,5 @@ class WithDecorators(Connected):
     __slots__ = ()
 
     locked = _as_method(locked, {"timeout", *LockedKeywords.__annotations__})
-    once = _as_method(once, ONCE_DEFAULTS)
+    once = _as_method(once, ONCE_INHERITED_OPTIONS)
     idempotent = _as_method(idempotent, {"timeout", *IdempotentKeywords.__annotations__})

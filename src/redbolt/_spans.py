@@ -21,7 +21,7 @@ def attributes_of(call: Span, group: str, with_name: bool) -> Attributes:
         "redbolt.group": group,
         "redbolt.type": call.type,
         "redbolt.outcome": call.outcome,
-        **_server_of(call.lock),
+        **_server_attributes(call.lock),
     }
     if with_name:
         attributes["redbolt.name"] = call.name
@@ -32,7 +32,7 @@ def attributes_of(call: Span, group: str, with_name: bool) -> Attributes:
     return attributes
 
 
-def _server_of(lock: Any) -> Attributes:
+def _server_attributes(lock: Any) -> Attributes:
     """Return the attributes for the server type, and for the address if there is only one server."""
     if hasattr(lock, "_db_system"):
         return {"db.system.name": lock._db_system}

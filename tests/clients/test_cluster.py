@@ -353,12 +353,12 @@ def test_redirection_is_recorded_while_a_slot_refresh_is_blocked(monkeypatch: py
     """A server that does not answer CLUSTER SLOTS blocks no other thread."""
     topology, asked, answer = Cluster(Node.from_url("cluster://a")), threading.Event(), threading.Event()
 
-    def read_slots(*args: Any) -> list[Any]:
+    def fetch_slot_map(*args: Any) -> list[Any]:
         asked.set()
         assert answer.wait(10)
         return []
 
-    monkeypatch.setattr("redbolt._engine.cluster.read_slots", read_slots)
+    monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", fetch_slot_map)
     refreshing = InBackground(topology.refresh)
     try:
         assert asked.wait(10)

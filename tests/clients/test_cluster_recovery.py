@@ -11,7 +11,7 @@ from redis.crc import key_slot
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, Node, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._clients.cluster import ClusterSeeds, Group
+from redbolt._clients.cluster import ClusterSeeds, ShardInfo
 from redbolt._engine.cluster import Cluster, cluster_of
 from redbolt._local.clients import send_command
 from redbolt._local.cluster import cluster_info
@@ -159,9 +159,9 @@ def report_slots(monkeypatch):
     def report_slots(cluster, **slots):
         addresses = dict(zip("ABCD", (A, B, C, D), strict=True))
         groups = [
-            Group(addresses[name], frozenset([addresses[name]]), (span,)) for name, span in slots.items()
+            ShardInfo(addresses[name], frozenset([addresses[name]]), (span,)) for name, span in slots.items()
         ]
-        monkeypatch.setattr("redbolt._engine.cluster.read_slots", lambda *arguments: groups)
+        monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", lambda *arguments: groups)
         cluster.refresh()
 
     return report_slots

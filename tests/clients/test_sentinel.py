@@ -121,7 +121,7 @@ def test_discovery_skips_a_dead_sentinel_without_backoff(monkeypatch: pytest.Mon
         discovery = Node.from_url(group.url).discovery
         found = discovery.find()
         for _ in group.sentinels[1:]:
-            [first] = [node for node in group.sentinels if node.port == discovery.in_order()[0][1]]
+            [first] = [node for node in group.sentinels if node.port == discovery.ordered_sentinels()[0][1]]
             first.kill()
             assert discovery.find() == found
     assert backoffs == []
@@ -258,10 +258,10 @@ def test_failover_announced_during_a_primary_lookup_is_followed(
     monkeypatch.setattr(SentinelPrimary, "find", find)
     lock = Lock(group.url, "name", engine=engine_kind)
     discovery = Node.from_url(group.url).discovery
-    sentinel_failover._look_up(discovery)
+    sentinel_failover._refresh_addresses(discovery)
     assert has_answer.wait(30)
     primary = new
-    sentinel_failover._look_up(discovery)
+    sentinel_failover._refresh_addresses(discovery)
     may_end.set()
     eventually(lambda: is_on(new))
 

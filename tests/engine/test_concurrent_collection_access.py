@@ -88,7 +88,7 @@ def test_snapshot_is_consistent_while_the_deque_changes():
 
 
 def test_an_acquire_finds_an_unconfirmed_release_while_others_are_sent(monkeypatch):
-    state = unconfirmed._State()
+    state = unconfirmed._ReleaseTracker()
     monkeypatch.setattr(unconfirmed, "_state", state)
     release = SimpleNamespace(lease=SimpleNamespace(key=b"key"), has_timed_out=False, is_unanswered=True)
 
@@ -109,8 +109,8 @@ def test_late_delete_is_found_while_another_thread_records_more(monkeypatch):
 
 @pytest.mark.parametrize(
     ("name", "item"),
-    [("interrupted", REQUEST), ("to_undo", (None, REQUEST)), ("undos", ((0, (b"key", b"other")), 0))],
-    ids=["interrupted", "to_undo", "undos"],
+    [("interrupted", REQUEST), ("writes_to_undo", (None, REQUEST)), ("undos", ((0, (b"key", b"other")), 0))],
+    ids=["interrupted", "writes_to_undo", "undos"],
 )
 def test_watchdog_queues_can_be_searched_while_another_thread_appends(pool, name, item):
     change = fill_and_make_mutator(getattr(pool.maintenance, name), item)
@@ -119,7 +119,11 @@ def test_watchdog_queues_can_be_searched_while_another_thread_appends(pool, name
 
 def test_pending_replies_are_searched_while_their_owner_sends(conn):
     def search():
-        return conn.has_pending_write(b"token") or conn.may_undo((b"key", b"token")) or conn.may_fall_back()
+        return (
+            conn.has_pending_write(b"token")
+            or conn.may_delete_token((b"key", b"token"))
+            or conn.may_fall_back()
+        )
 
     assert read_while_changing(fill_and_make_mutator(conn.pending_replies, (REQUEST, 0, 0)), search) == {
         False
@@ -155,9 +159,9 @@ def test_wrong_server_flags_its_other_connections_while_another_thread_connects(
 
     siblings = {SiblingConnection(), SiblingConnection()}
     pool.connections.update(siblings)
-    conn.is_wrong_server = conn.ignores_failure = True
+    conn.is_wrong_server = conn.is_failure_ignored = True
     try:
-        pool.clean_up_after(conn)
+        pool.clean_up_connection(conn)
     finally:
         pool.connections.clear()
     assert all(each.needs_health_check for each in siblings)
@@ -183,6 +187,7 @@ def test_overdue_waiters_are_woken_while_others_join(engine_of, unused_node):
         queue.waiters.remove(newcomer)
 
     read_while_changing(
-        join_and_leave, lambda: queue.wake_overdue(SimpleNamespace(last_attempt_ns=0, since_ns=0), NEVER)
+        join_and_leave,
+        lambda: queue.wake_on_outage_timeout(SimpleNamespace(last_attempt_ns=0, since_ns=0), NEVER),
     )
     assert all(waiter.was_woken for waiter in waiters[1:])

@@ -21,7 +21,7 @@ from redbolt._base.clock import now_ns
 from redbolt._engine.listener import Listener
 from redbolt._redis.commands import QUEUE_JOIN
 from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._waiting.lock_registry import STREAK_HOLDS
+from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS
 from tests.support import steps
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.deployments import FOREIGN_TOKEN, NAME, Deployment, command_calls, take_and_release
@@ -356,7 +356,7 @@ def test_looping_holder_yields_the_lock_after_a_streak_of_holds(engine_kind, val
     )
     lock, waiters = make_lock(), Waiters(make_lock)
     clock(LONG_TIMEOUT)
-    for _ in range(STREAK_HOLDS):
+    for _ in range(MIN_STREAK_ACQUISITIONS):
         with lock:
             clock(0.1)
     clock(-LONG_TIMEOUT)  # the yield delay now outlasts the test

@@ -379,7 +379,7 @@ class Unconfirmed(MutualExclusion):
 @contextlib.contextmanager
 def unconfirmed_releases(scenario: Simulation) -> Iterator[None]:
     """During the block, run the reader of release replies in the scenario's virtual time."""
-    state, world = unconfirmed._State(), scenario.world
+    state, world = unconfirmed._ReleaseTracker(), scenario.world
 
     def start() -> None:
         state.reader.is_running = True

@@ -90,7 +90,7 @@ def test_a_primary_that_became_read_only_grants_and_renews_nothing(database):
             assert is_refused("new")
 
             # Skip the client's read-only check, to test the check inside the SQL statement.
-            connection._checked_ns = now_ns() + TIMEOUT * 10**9
+            connection._read_only_checked_ns = now_ns() + TIMEOUT * 10**9
             [(row_id, token)] = database.admin("SELECT id, token FROM redbolt_locks WHERE name = 'held'")
             values = {"id": row_id, "token": token, "length": 10**9}
             assert connection.run(STATEMENTS.renew, values, now_ns() + TIMEOUT * 10**9) == []

@@ -163,7 +163,7 @@ def test_idle_connection_to_pgbouncer_is_closed_after_three_seconds(pooler, cloc
     with Lock(pooler.url, "job") as lock:
         pass
     stay_idle(lock, clock, 3.3)
-    eventually(lambda: not lock._session_backend.database._caller_link.is_connected, 20)
+    eventually(lambda: not lock._session_backend.database._caller_connection.is_connected, 20)
 
 
 @on_postgresql

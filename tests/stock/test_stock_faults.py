@@ -319,7 +319,7 @@ def test_single_error_reply_before_an_outage_raises_outcome_unknown(
     new_stock, proxy, valkey, monkeypatch, cause
 ):
     """The server becomes unreachable before a retry can read the receipt."""
-    monkeypatch.setattr(script_calls, "_RESOLVE_NS", 100_000_000)
+    monkeypatch.setattr(script_calls, "_UNKNOWN_OUTCOME_TIMEOUT_NS", 100_000_000)
     monkeypatch.setattr(script_calls, "_MIN_BACKOFF_NS", 100_000_000)
     raw(valkey, "ACL", "SETUSER", "hasty", "reset", "on", ">secret", "~*", "+@all", "-wait")
     url = proxy.url.replace("//", "//hasty:secret@")

@@ -105,16 +105,16 @@ def fast_path_calls(monkeypatch):
     Later calls then take the fast path even on a slow machine.
     """
     inspected = []
-    note_nothing_abandoned = profile.StockProfile.note_nothing_abandoned
+    note_no_abandoned_items = profile.StockProfile.note_no_abandoned_items
 
     def record_inspection(stock_profile):
         inspected.append(stock_profile)
-        note_nothing_abandoned(stock_profile)
+        note_no_abandoned_items(stock_profile)
 
-    monkeypatch.setattr(profile.StockProfile, "note_nothing_abandoned", record_inspection)
+    monkeypatch.setattr(profile.StockProfile, "note_no_abandoned_items", record_inspection)
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 3600 * 10**9)
     yield
     # Reset the cached profiles, which later tests reuse for stocks with the same options.
     for stock_profile in inspected:
-        stock_profile.inspect_ns = 0
+        stock_profile.next_inspection_ns = 0
         stock_profile.uses_fast_path = False

@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from redbolt import Field, Member, TransactionConflict
-from redbolt._transaction.commands import makes_permanent
+from redbolt._transaction.commands import may_create_without_ttl
 from tests.support.transactions import as_acl_user, in_thread_or_task
 
 FIELD = Field("key", "f")
@@ -94,7 +94,7 @@ def test_makes_permanent_detects_every_sequence_that_leaves_no_ttl(valkey):
                 pipeline.execute_command(*command)
             *replies, ttl_ms = pipeline.pttl("K").execute(raise_on_error=False)
             has_failed = any(isinstance(reply, Exception) for reply in replies)
-            if not has_failed and not makes_permanent(b"K", map(tuple, commands)):
+            if not has_failed and not may_create_without_ttl(b"K", map(tuple, commands)):
                 assert ttl_ms != -1, commands
                 permitted += 1
     assert permitted > 400

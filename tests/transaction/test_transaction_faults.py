@@ -118,7 +118,9 @@ async def test_transaction_raises_nodes_unavailable_while_the_server_is_down(
 def test_commit_raises_release_unconfirmed_if_the_server_stays_down(
     data: GuardedData, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt._transaction.commit._RESOLVE_TIMEOUT_NS", int(2 * NODE_TIMEOUT * 1e9))
+    monkeypatch.setattr(
+        "redbolt._transaction.commit._UNKNOWN_OUTCOME_TIMEOUT_NS", int(2 * NODE_TIMEOUT * 1e9)
+    )
 
     @in_thread_or_task
     async def use(data: GuardedData) -> None:

@@ -55,7 +55,7 @@ class SharedDispatcher:
 
 def attempt_if_due(watch):
     """Return whether the waiter's next attempt is due. If so, record the attempt as refused."""
-    is_due = watch.free_ns() <= now_ns()
+    is_due = watch.earliest_free_ns() <= now_ns()
     if is_due:
         watch.note_refusal(now_ns())
     return is_due

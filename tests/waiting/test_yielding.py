@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting.lock_registry import MAX_STREAKS, STREAK_HOLDS
+from redbolt._waiting.lock_registry import MAX_STREAKS, MIN_STREAK_ACQUISITIONS
 from tests.support.clients import raw
 from tests.support.deployments import command_calls
 from tests.support.timing_checks import timing_check
@@ -16,7 +16,7 @@ from tests.support.waiters import Waiters
 
 def complete_streak(lock, clock, seconds=0.1):
     """Acquire and release the lock repeatedly, until its next acquire must yield to other processes."""
-    for _ in range(STREAK_HOLDS):
+    for _ in range(MIN_STREAK_ACQUISITIONS):
         with lock:
             clock(seconds)
     with timing_check():
@@ -29,7 +29,7 @@ def test_looping_holder_checks_the_queue_once_per_streak(engine_kind, valkey, cl
     lock = redbolt.Lock(valkey.url, name, 60, engine=engine_kind)
     complete_streak(lock, clock, 0.002)
     raw(valkey, "CONFIG", "RESETSTAT")
-    for _ in range(STREAK_HOLDS - 1):
+    for _ in range(MIN_STREAK_ACQUISITIONS - 1):
         with lock:
             with timing_check():
                 assert raw(valkey, "KEYS", "*") == [name]
@@ -74,7 +74,7 @@ def test_yielding_loop_acquires_a_free_lock_without_queue_permissions(engine_kin
 
 def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, clock):
     one, other = (redbolt.Semaphore(valkey.url, "name", 9, timeout=60, engine=engine_kind) for _ in range(2))
-    for _ in range(2 * STREAK_HOLDS):
+    for _ in range(2 * MIN_STREAK_ACQUISITIONS):
         with one, other:
             clock(0.1)
     assert not one._wait_queue.yields_until_ns
@@ -83,7 +83,7 @@ def test_holders_of_a_semaphore_that_overlap_do_not_yield(engine_kind, valkey, c
 @pytest.mark.slow
 def test_streak_is_remembered_while_many_other_locks_are_used(engine_kind, valkey, clock):
     lock = redbolt.Lock(valkey.url, "name", 60, engine=engine_kind)
-    for hold in range(STREAK_HOLDS):
+    for hold in range(MIN_STREAK_ACQUISITIONS):
         with lock:
             clock(0.002)
             for number in range(50):

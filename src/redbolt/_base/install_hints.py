@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 
 __all__ = ["how_to_compile"]
 
-_COMMANDS = {
+_REINSTALL_COMMANDS = {
     "pip": "pip install --force-reinstall --no-cache-dir",
     "uv": "uv pip install --reinstall --no-cache",
 }
@@ -34,11 +34,11 @@ def how_to_compile() -> str:
         return f"{needed} `python setup.py build_ext --inplace` in the source tree"
     installer = installer or "pip"
     # An exact command can be suggested only if both the installer and the source location are known.
-    if installer not in _COMMANDS or origin.get("url", ".whl").endswith(".whl"):
+    if installer not in _REINSTALL_COMMANDS or origin.get("url", ".whl").endswith(".whl"):
         return (
             f"it was not compiled; install redbolt again with {installer}, from source and with a C compiler"
         )
-    return f"{needed} `{_COMMANDS[installer]} {_requirement(origin)}`"
+    return f"{needed} `{_REINSTALL_COMMANDS[installer]} {_requirement(origin)}`"
 
 
 def _requirement(origin: dict[str, Any]) -> str:

@@ -45,11 +45,11 @@ class _FailoverWatcher:
         self._thread.start()
 
     def _run(self) -> None:
-        survivor = ErrorGuard(f"the thread that listens to {self._primary.label}")
+        error_guard = ErrorGuard(f"the thread that listens to {self._primary.label}")
         while not self._is_stopped:
-            for address in self._primary.in_order():
+            for address in self._primary.ordered_sentinels():
                 # On an error, try the next sentinel.
-                with survivor, suppress(RedisError, OSError, ValueError):
+                with error_guard, suppress(RedisError, OSError, ValueError):
                     self._listen(address)
                 if self._is_stopped:
                     return

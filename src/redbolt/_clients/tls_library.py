@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from redbolt._base.interpreter import ssl_extension_path
 
-__all__ = ["TlsRules", "load_openssl", "python_rules"]
+__all__ = ["TlsPolicy", "default_tls_policy", "load_openssl"]
 
 # OpenSSL 1.1 is left out: it accepts servers that a Python with OpenSSL 3 refuses.
 if sys.platform == "darwin":
@@ -23,7 +23,7 @@ else:
     _SYSTEM_LIBRARIES = ["libssl.so.3"]
 
 
-class TlsRules(NamedTuple):
+class TlsPolicy(NamedTuple):
     """The security requirements of Python's default SSL context, as OpenSSL settings."""
 
     ciphers: bytes
@@ -33,10 +33,10 @@ class TlsRules(NamedTuple):
 
 
 @functools.cache
-def python_rules() -> TlsRules:
+def default_tls_policy() -> TlsPolicy:
     """Return this interpreter's default TLS requirements, which depend on its version and build."""
     context = ssl.create_default_context(capath=os.devnull)  # avoids loading the system's CA certificates
-    return TlsRules(
+    return TlsPolicy(
         ciphers=":".join(cipher["name"] for cipher in context.get_ciphers()).encode(),
         security_level=context.security_level,
         least_version=max(context.minimum_version, ssl.TLSVersion.TLSv1_2),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from redbolt._clients.failover_watcher import stop_watchers, watch
-from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_find
+from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_primary_found
 from redbolt._engine.registry import engines, is_in_use, on_close, on_freed
 from redbolt.node import Node
 
@@ -18,16 +18,16 @@ def watch_failovers(nodes: tuple[Node, ...]) -> None:
     """
     for node in nodes:
         if isinstance(node.discovery, SentinelPrimary):
-            on_find(node.discovery, partial(_watch, node))
+            on_primary_found(node.discovery, partial(_watch, node))
 
 
 def _watch(node: Node) -> None:
     # The node is not in use if all engines have been closed.
     if is_in_use(node) and isinstance(node.discovery, SentinelPrimary):
-        watch(node.discovery, partial(_look_up, node.discovery))
+        watch(node.discovery, partial(_refresh_addresses, node.discovery))
 
 
-def _look_up(primary: SentinelPrimary) -> None:
+def _refresh_addresses(primary: SentinelPrimary) -> None:
     for engine in engines():
         if any(node.discovery == primary for node in engine.nodes):
             engine.refresh_addresses()

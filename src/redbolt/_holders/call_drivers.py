@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["Calls", "await_calls", "run_calls"]
+__all__ = ["CallGenerator", "await_calls", "run_calls"]
 
 T = TypeVar("T")
-Calls: TypeAlias = Generator[Callable[[], Any], Any, Any]
+CallGenerator: TypeAlias = Generator[Callable[[], Any], Any, Any]
 """A generator that yields callables. A thread calls each one; a task also awaits the result."""
 
 

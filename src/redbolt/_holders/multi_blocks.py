@@ -7,7 +7,7 @@ from types import MethodType
 from typing import Any, Protocol
 
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
-from redbolt._holders.call_drivers import Calls
+from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.callers import Caller, OwnableLock, lease_of
 from redbolt._holders.lease_protocol import LeaseT
 from redbolt._holders.multi import release_all
@@ -44,7 +44,7 @@ def end_blocks(
     multi: _MultiLock,
     end_member_block: Callable[[Any, Block[LeaseT] | None], Any],
     ended: Sequence[Block[LeaseT]] = (),
-) -> Calls:
+) -> CallGenerator:
     """End the block of each lock, and release its lease.
 
     Args:

@@ -11,7 +11,8 @@ from redbolt._profile.keywords import LeaderKeywords, OnceKeywords
 from redbolt._profile.options import MAX_HANDOFFS
 
 __all__ = [
-    "LEADER_DEFAULTS", "ONCE_DEFAULTS", "leader_options", "locked_options", "once_options", "wait_ns_of",
+    "LEADER_INHERITED_OPTIONS", "ONCE_INHERITED_OPTIONS", "leader_options", "locked_options", "once_options",
+    "wait_ns_of",
 ]  # fmt: skip
 
 _MIN_RENEWED_HOLD: Final = 30.0  # seconds; a job with a shorter at_most does not renew its lock by default
@@ -25,8 +26,8 @@ _UNUSED_BY_JOBS: Final[Mapping[str, tuple[object, ...]]] = {
 # Jobs and leaders do not inherit these defaults from `connect`. They hold their lock as long as necessary,
 # and only their own arguments decide whether they wait.
 _NOT_INHERITED: Final = "timeout", "blocking", "blocking_timeout"
-ONCE_DEFAULTS: Final = OnceKeywords.__annotations__.keys() - {*_NOT_INHERITED, *_UNUSED_BY_JOBS}
-LEADER_DEFAULTS: Final = LeaderKeywords.__annotations__.keys() - {*_NOT_INHERITED, "thread_local"}
+ONCE_INHERITED_OPTIONS: Final = OnceKeywords.__annotations__.keys() - {*_NOT_INHERITED, *_UNUSED_BY_JOBS}
+LEADER_INHERITED_OPTIONS: Final = LeaderKeywords.__annotations__.keys() - {*_NOT_INHERITED, "thread_local"}
 
 
 def wait_ns_of(options: Mapping[str, Any]) -> int:

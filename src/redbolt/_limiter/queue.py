@@ -133,7 +133,7 @@ class CallQueue:
             self._last_due_ns = due_ns
             self._delays_ns.append(now_ns() - due_ns)
 
-    def is_monitor(self, waiter: WaitingCall) -> bool:
+    def is_stall_monitor(self, waiter: WaitingCall) -> bool:
         """Return whether this is the first waiter of its thread or event loop.
 
         Such a waiter periodically checks whether the waiter at the front of the queue has stalled.
@@ -173,7 +173,9 @@ class CallQueue:
         """
         group = [first]
         total = Counter(first.demand)
-        capacity = first.rules.most | {MAIN_LIMIT: min(self.remaining, first.rules.most[MAIN_LIMIT])}
+        capacity = first.rules.max_per_call | {
+            MAIN_LIMIT: min(self.remaining, first.rules.max_per_call[MAIN_LIMIT])
+        }
         with _lock:
             others = list(islice(self._waiters, 1, min(self.remaining + 1, _MAX_GROUP_SIZE)))
 
@@ -193,12 +195,12 @@ class CallQueue:
             self._waiters.pop(waiter, None)
             waiter.queue = None
 
-            was_monitor = self.is_monitor(waiter)
+            was_stall_monitor = self.is_stall_monitor(waiter)
             siblings = self._by_scheduler.get(waiter.scheduler, OrderedDict())
             siblings.pop(waiter, None)
             if not siblings:
                 self._by_scheduler.pop(waiter.scheduler, None)
-            elif was_monitor:
+            elif was_stall_monitor:
                 next(iter(siblings)).event.wake()
 
             first = self.first

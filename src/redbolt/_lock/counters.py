@@ -20,7 +20,7 @@ from redbolt._profile.keywords import EngineName, WaitingMethod
 from redbolt._profile.layout import related_key
 from redbolt._profile.options import AcquireOptions
 from redbolt._redis.commands import COUNT_CHANGE, DELETE_RECEIPT, LATCH_COUNT
-from redbolt._waiting.lock_registry import STREAK_HOLDS, STREAK_NS
+from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
 from redbolt._waiting.turn_limits import LONG_TURN_NS
 from redbolt.lease import Lease
 from redbolt.node import NodeLike
@@ -136,11 +136,11 @@ def add_permits(semaphore: LockBase, engine: Sender, count: int) -> Operation[in
         # unknown, so estimate it from the time since the previous release.
         *_, ended_ns = semaphore._lock_profile.registry.streaks.get(semaphore._server_key, (0,))
         now = now_ns()
-        # If `STREAK_HOLDS` acquisitions at this rate would keep other processes waiting too long, let them go
-        # first now.
-        if ended_ns and (now - ended_ns) * STREAK_HOLDS > LONG_TURN_NS:
+        # If `MIN_STREAK_ACQUISITIONS` acquisitions at this rate would keep other processes waiting too long,
+        # let them go first now.
+        if ended_ns and (now - ended_ns) * MIN_STREAK_ACQUISITIONS > LONG_TURN_NS:
             semaphore._wait_queue.yield_turn(0)
-        add_to_streak(semaphore, 1, max(ended_ns, now - STREAK_NS // STREAK_HOLDS))
+        add_to_streak(semaphore, 1, max(ended_ns, now - MIN_STREAK_NS // MIN_STREAK_ACQUISITIONS))
     return free
 
 

@@ -18,7 +18,7 @@ from redbolt._base.arguments import Seconds
 from redbolt._base.log import warn_once
 from redbolt._clients.valkey_errors import errors_for
 from redbolt._engine.drivers import Operation, Sender
-from redbolt._holders.call_drivers import Calls
+from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.callers import Caller, lease_of
 from redbolt._holders.multi import (
     Group,
@@ -96,7 +96,7 @@ class MultiBase(MultiLockBase[L]):
         if not lock._server_key:
             lock._check_named()
         return (
-            lock._lock_profile.rank,
+            lock._lock_profile.server_sort_key,
             lock._lock_engine.slot or 0,
             lock._server_key,
             lock._lock_layout.acquire.index,
@@ -117,7 +117,7 @@ class MultiBase(MultiLockBase[L]):
         *,
         acquire: Callable[[int, bool | None, float | None], Any],
         release: Callable[[int], Any],
-    ) -> Calls:
+    ) -> CallGenerator:
         """Acquire the locks when a single command could not acquire them all; see `MemberOperations`."""
         locks = self.locks
         groups = self.groups
@@ -132,7 +132,7 @@ class MultiBase(MultiLockBase[L]):
         )
         return acquire_all(locks, groups, operations, limits)
 
-    def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> Calls:
+    def _release_calls(self, caller: Caller, release: Callable[[int], Any]) -> CallGenerator:
         """Release the locks when a single command could not release them all."""
         groups = self.groups
         release_group = partial(self._run_for_group, release_atomically, caller) if len(groups) > 1 else None
@@ -172,7 +172,7 @@ class MultiBase(MultiLockBase[L]):
 
         return self.locks, partial(self._acquire_or_raise, *self._wait_limits(blocking, timeout))
 
-    def _timeout_calls(self, caller: Caller) -> Calls:
+    def _timeout_calls(self, caller: Caller) -> CallGenerator:
         """Raise LockTimeout for a ``with`` statement, naming the holder of the unavailable lock."""
         refusal = None
         if (refused := refused_member(self.locks)) is not None:

@@ -28,7 +28,7 @@ from redbolt._holders.reports import ReleaseReport, report_acquire
 from redbolt._lock.base import LockBase
 from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
 from redbolt._operations.ownership import lease_of_caller
-from redbolt._operations.release import is_only_queued, release
+from redbolt._operations.release import is_delete_only_delayed, release
 from redbolt._operations.steps_protocol import AttemptArguments
 from redbolt._profile.profile import Profile
 from redbolt._redis.commands import MAX_MULTI_KEYS, MULTI_ACQUIRE, MULTI_RELEASE
@@ -54,10 +54,10 @@ __all__ = [
 LockLeasePairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
 """A sequence of (lock, lease) pairs."""
 
-_LEASE_SETTINGS = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
+_lease_settings_of = attrgetter("lease_ms", "quorum", "drift_ns", "node_timeout_ns", "confirmation")
 # The encoded command ``GETRANGE key 0 255``. The range covers any token, and avoids reading all of a large
 # unrelated value.
-_READ_TOKEN = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
+_GETRANGE_TEMPLATE = b"*4\r\n$8\r\nGETRANGE\r\n$%d\r\n%b\r\n$1\r\n0\r\n$3\r\n255\r\n"
 _sharded_engines: set[weakref.ref[Engine]] = set()  # engines that are connected to a sharding proxy
 
 
@@ -119,7 +119,7 @@ def prepare_joint_attempt(pairs: LockLeasePairs, sender: Sender) -> AttemptArgum
     read_back = keys if server.slot is None else ()
     reads = b""
     for other in read_back:
-        reads += _READ_TOKEN % (len(other), other)
+        reads += _GETRANGE_TEMPLATE % (len(other), other)
 
     spec = profile.spec
     votes = spec.votes(sender, reads, len(read_back))
@@ -132,7 +132,7 @@ def _is_compatible(profile: Profile, plain: Profile) -> bool:
     """Return whether locks with these two profiles can be acquired with a single command."""
     if not profile.is_plain or profile.options.fence:
         return False
-    return _LEASE_SETTINGS(profile.spec) == _LEASE_SETTINGS(plain.spec)
+    return _lease_settings_of(profile.spec) == _lease_settings_of(plain.spec)
 
 
 def _has_waiters(lock: LockBase, lease: Lease) -> bool:
@@ -289,7 +289,7 @@ def finish_release(
         ReleaseUnconfirmed: the command got no reply, and a lock may have been lost or may still be held.
     """
     if votes.verdict != GRANTED:
-        if is_only_queued(engine, votes):
+        if is_delete_only_delayed(engine, votes):
             return False
         yield from _release_separately(pairs, engine)
         return True

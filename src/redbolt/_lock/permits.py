@@ -49,7 +49,7 @@ def _totals_seen(host: str, port: int, db: int, key: bytes, permits: int) -> set
     return set()
 
 
-class _CheckedLayout(PermitLayout):
+class _TotalCheckingLayout(PermitLayout):
     """A semaphore layout that warns on the first acquire if ``permits`` differs from the server's total. With
     ``expire_idle``, it also lets an unused counter expire.
     """
@@ -120,7 +120,7 @@ class PermitLock(LockBase):
         return {**super()._init_arguments(), "permits": self.permits, **optional}
 
     def _make_layout(self, key: bytes, nodes: tuple[Node, ...]) -> Layout:
-        return _CheckedLayout(key, nodes, self.permits, self._expire_idle)
+        return _TotalCheckingLayout(key, nodes, self.permits, self._expire_idle)
 
 
 def count_permits(

@@ -21,7 +21,7 @@ class ReadWriteBase(Generic[R, W]):
 
     __slots__ = ("__weakref__", "read", "write")
 
-    _side_types: tuple[type[R], type[W]]
+    _read_write_lock_types: tuple[type[R], type[W]]
 
     @lists_options(LockBase)
     @constructor_of("ReadWriteLock")
@@ -50,7 +50,7 @@ class ReadWriteBase(Generic[R, W]):
             thread_local,
             raise_on_release_error,
         )
-        read, write = self._side_types
+        read, write = self._read_write_lock_types
         self.read: R = read(*arguments, **options)
         self.write: W = write(*arguments, **options)
 

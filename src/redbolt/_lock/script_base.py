@@ -34,7 +34,7 @@ class ScriptBase(OptionGuardMixin):
             setattr(self._lock, name, value)
         return is_changeable
 
-    def _check_keywords(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
+    def _unknown_keyword_error(self, options: Mapping[str, Any], known: frozenset[str]) -> TypeError:
         unknown = min(options.keys() - known)
         return misspelt_keyword_error(f"{type(self).__name__}()", unknown, options_of(type(self)))
 

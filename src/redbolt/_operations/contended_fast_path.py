@@ -99,7 +99,7 @@ def acquire_contended(acquisition: Acquisition, general_path: GeneralPath) -> Op
     now = now_ns()
     if not queue.yields_until_ns <= now < queue.hot_until_ns or now < queue.handed_off_ns + HAND_OFF_WAIT_NS:
         return None
-    if lease.value or lease._caller.may_wait is not None or _may_be_held_in_process(lock, lease):
+    if lease.value or lease._caller.on_new_waiter is not None or _may_be_held_in_process(lock, lease):
         return None
 
     options = acquisition.options
@@ -224,11 +224,15 @@ def _join_and_attempt(
     label_expires = int(time()) + 1.0
     attempt = Attempt(votes, ticket.exchange(waiter.new_token()))
 
-    key_number = b""
+    wake_up_key_number = b""
     if ticket.state is BEHIND and replied_ns and now < replied_ns + STALE_NS:
         yield Wait(listener, min(ticket.refresh_ns, until_ns))
-        key_number = _read_messages(queue, ticket, listener)
-    if not (key_number and pipelined_acquire is not None and pipelined_acquire.is_usable(now_ns(), until_ns)):
+        wake_up_key_number = _read_messages(queue, ticket, listener)
+    if not (
+        wake_up_key_number
+        and pipelined_acquire is not None
+        and pipelined_acquire.is_usable(now_ns(), until_ns)
+    ):
         pipelined_acquire = None
 
     if ticket.state is FIRST and ticket.attempt_ns < until_ns:
@@ -242,7 +246,7 @@ def _join_and_attempt(
         return None
 
     if pipelined_acquire is not None:
-        votes.blocking_command = pipelined_acquire.pop_commands[key_number]
+        votes.blocking_command = pipelined_acquire.pop_commands[wake_up_key_number]
         attempt = Attempt(votes, ticket.exchange(waiter.new_token(), pipelined_acquire.exchange_settings))
     elif ticket.state is FIRST:
         attempt = Attempt(votes, waiter.spec.arguments(waiter.new_token()))
@@ -297,7 +301,7 @@ def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
         The number of a wake-up key if the ticket is next and its turn has not come yet; otherwise empty.
     """
     events = listener.events
-    key_number = b""
+    wake_up_key_number = b""
     while (
         events
         and events[0][EVENT_TYPE] == MESSAGE
@@ -307,5 +311,5 @@ def _read_messages(queue: Queue, ticket: Ticket, listener: Listener) -> bytes:
             is_reserved = parts[1] == b"reserved"  # a reservation can be handled without reading the clock
             ticket.apply_status(queue, parts[1], parts[2], 0 if is_reserved else now_ns())
             return b""
-        key_number = b"1" if parts[2] == b"1" else b"0"
-    return key_number
+        wake_up_key_number = b"1" if parts[2] == b"1" else b"0"
+    return wake_up_key_number

@@ -20,7 +20,7 @@ from redbolt.errors import quoted
 
 __all__ = ["confirm_force_unlock", "force_unlock"]
 
-_MAX_CHECKS: Final = 10
+_MAX_DELETE_CHECKS: Final = 10
 _DELETE_COMMANDS: Final = {"string": RELEASE, "hash": REENTRANT_UNDO}
 
 
@@ -53,7 +53,7 @@ def confirm_force_unlock(engine: Sender, spec: LockSpec, token: bytes) -> Operat
         LockError: the holder keeps restoring the token.
     """
     has_waited = False
-    for _ in range(_MAX_CHECKS):
+    for _ in range(_MAX_DELETE_CHECKS):
         votes = yield from _query_tokens(engine, spec)
         unavailable = len(engine.nodes) - votes.yes
         if token in _tokens_in(votes):

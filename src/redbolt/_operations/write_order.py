@@ -35,7 +35,9 @@ QUEUED_BEHIND: Final = "queued behind"
 """The engine's failure text for a request that is queued behind a write whose reply another thread reads."""
 
 _MIN_BACKOFF_NS: Final = 1_000_000
-_GRACE_NS: Final = 1_000_000_000  # how long a writer may exceed its timeouts before it is skipped
+_STUCK_WRITER_GRACE_NS: Final = (
+    1_000_000_000  # how long a writer may exceed its timeouts before it is skipped
+)
 _LOOP_CHECK_INTERVAL_NS: Final = 100_000_000  # nothing signals that another event loop has stopped
 
 # The writers, by the hash of their token. The lists are permanent, so that no thread joins a discarded one.
@@ -51,7 +53,7 @@ class Writer:
     """
 
     __slots__ = (
-        "_first_since_ns",
+        "_first_in_line_since_ns",
         "_key",
         "_loop",
         "_thread",
@@ -68,14 +70,14 @@ class Writer:
         self._token = token
         self._writers = _writer_lists[hash(token) % len(_writer_lists)]
         # A writer waits for a renewal and then for its own reply.
-        self._timeout_ns = 2 * max_timeout_ns(node_timeout_ns) + _GRACE_NS
+        self._timeout_ns = 2 * max_timeout_ns(node_timeout_ns) + _STUCK_WRITER_GRACE_NS
         self._thread = threading.get_ident()  # looked up now, because gevent may have patched it
         # The list must not keep an event loop or its tasks alive.
         loop = getattr(sender, "loop", None)
         self._loop: weakref.ref[AbstractEventLoop] | None = None if loop is None else loop.ref
         self._wake_event: WakeEvent | None = None
         self._write: tuple[Lease, int, int] | None = None
-        self._first_since_ns = 0
+        self._first_in_line_since_ns = 0
         self.is_nested = False
 
     @property
@@ -93,7 +95,7 @@ class Writer:
         while True:
             process.check_process()
             if self.is_skipped:
-                self._first_since_ns = 0
+                self._first_in_line_since_ns = 0
                 self._writers.append(self)
 
             ahead = self._writers_ahead()
@@ -118,8 +120,8 @@ class Writer:
         """Skip a writer that cannot continue, and return 0. If there is none, return when to check again."""
         now = now_ns()
         first = ahead[0]
-        first._first_since_ns = first._first_since_ns or now
-        check_ns = min(until_ns, first._first_since_ns + first._timeout_ns)
+        first._first_in_line_since_ns = first._first_in_line_since_ns or now
+        check_ns = min(until_ns, first._first_in_line_since_ns + first._timeout_ns)
         stuck = first if now >= check_ns else None
         for other in ahead:
             if self._loop is not None and other._loop is self._loop:

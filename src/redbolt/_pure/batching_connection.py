@@ -31,7 +31,7 @@ class BatchingConnection(Connection):
 
     max_backlog = _MAX_LOOP_BACKLOG
     # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
-    full_backlog = _MAX_LOOP_BACKLOG // 2
+    backlog_soft_limit = _MAX_LOOP_BACKLOG // 2
 
     def __init__(
         self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: EncodedTimeout
@@ -57,7 +57,7 @@ class BatchingConnection(Connection):
         if request.sends_asking:
             self.queue_asking(request)
         if request.command.writes and request.command.variant_bits[variant] & ~self.verified_variants:
-            self.has_unverified = True
+            self.has_unverified_write = True
         self.pending_replies.append((request, variant, size))
         self.out += data
         if request.pipelined is not None:
@@ -65,7 +65,7 @@ class BatchingConnection(Connection):
         self.backlog += size
         if self.state > READY:  # the watchdog is draining this connection, so the loop will not flush it
             self.flush()
-        elif not self.conn_set.flush_is_due:
+        elif not self.conn_set.is_flush_scheduled:
             self.conn_set.flush_later()
 
     def _queue_pipelined(self, request: Request, pipelined: PipelinedCommands) -> int:
@@ -102,7 +102,7 @@ class BatchingConnection(Connection):
     def defer(self, request: Request, variant: int, data: bytes) -> None:
         """Queue a command to be sent with the next command, or when the loop next runs its timers."""
         if request.command.writes and request.command.variant_bits[variant] & ~self.verified_variants:
-            self.has_unverified = True
+            self.has_unverified_write = True
         self.pending_replies.append((request, variant, len(data)))
         self.backlog += len(data)
         self.out += data

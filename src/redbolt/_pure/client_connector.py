@@ -32,7 +32,7 @@ __all__ = ["ClientConnector", "ConnectAttempt"]
 
 _MAX_THREADS = 4  # the maximum number of connecting threads per node
 _MAX_TIMEOUT_S = 10.0  # the client's own timeouts are capped at this many seconds
-_MAX_TEXT = 200
+_MAX_MESSAGE_LENGTH = 200
 # Exception classes whose messages contain no secrets.
 _SAFE_TO_SHOW_ERRORS = {"OSError", "RedisError", "ValkeyError"}
 # Errors that cannot be caused by HELLO, so retrying without HELLO would not help.
@@ -210,8 +210,8 @@ class ClientConnector:
             return f"{name} was raised by {self._dialer.name} while connecting"
         text = " ".join(self._node.scrubbed(str(error)).split())
         if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE_FILE_ERRNOS):
-            return f"[SSL: SETTINGS] {text[:_MAX_TEXT]}"
-        return f"{name}: {text[:_MAX_TEXT]}"
+            return f"[SSL: SETTINGS] {text[:_MAX_MESSAGE_LENGTH]}"
+        return f"{name}: {text[:_MAX_MESSAGE_LENGTH]}"
 
 
 class _UnusableConnectionError(Exception):

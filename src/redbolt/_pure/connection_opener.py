@@ -51,7 +51,7 @@ CLOSED: Final = 7
 _CONNECT_RETRY_NS = 1_000_000
 _DISCONNECT_MESSAGES: Final = "EOF", strerror(errno.ECONNRESET), strerror(errno.EPIPE)
 _WOULD_BLOCK_ERRNOS = frozenset((errno.EAGAIN, errno.EWOULDBLOCK))
-_KEEP_ALIVE: Final = tuple(
+_KEEPALIVE_OPTIONS: Final = tuple(
     (getattr(socket, name), value)
     for names, value in (
         (("TCP_KEEPIDLE", "TCP_KEEPALIVE"), 30),
@@ -74,7 +74,7 @@ class _PooledSocket(_socket.socket):
 
 
 @atexit.register
-def _leave_sockets_to_system() -> None:
+def _detach_sockets_at_exit() -> None:
     """Do not close pooled sockets during finalization: the program may have closed their descriptors."""
     if not process.is_subinterpreter():
         _PooledSocket.__del__ = _socket.socket.detach  # type: ignore[assignment]
@@ -116,14 +116,14 @@ class ConnectionOpener:
         self._lookup_deadline_ns = 0  # when to stop waiting for DNS and use the cached addresses, or 0
         self.reply_deadline_ns = 0  # the reply deadline while the connection is being checked, or 0
         # Whether the connection may take a spare socket. This is cleared once it opens its own.
-        self.may_borrow = conn_set.tracking is None
+        self.may_take_spare = conn_set.tracking is None
         # This connect tests whether the node is still at its connection limit.
         self.tests_connection_limit = False
-        self.ignores_failure = False  # a failure of this connection does not count against the node
+        self.is_failure_ignored = False  # a failure of this connection does not count against the node
 
     def advance_connect(self, now: int, events: int) -> None:
         """Continue connecting, as far as possible without blocking."""
-        if self.may_borrow and self._borrow(now):
+        if self.may_take_spare and self._borrow(now):
             return
         if self.state == RESOLVING:
             lookup = self._resolve(now)
@@ -167,8 +167,8 @@ class ConnectionOpener:
         self.connect_retry_ns = 0
         if self.take_spare(now, ahead):
             return True
-        self.ignores_failure = sharing.must_wait(self, now)
-        if self.ignores_failure:
+        self.is_failure_ignored = sharing.must_wait(self, now)
+        if self.is_failure_ignored:
             self.state = CONNECTING
             self.connect_retry_ns = now + _CONNECT_RETRY_NS * min(1 + ahead // 4, 20)
             self.node.run_watchdog_by(now + _CONNECT_RETRY_NS)
@@ -176,7 +176,7 @@ class ConnectionOpener:
 
         sharing.forget(self)
         sharing.users.add(self)
-        self.may_borrow = False
+        self.may_take_spare = False
         self.tests_connection_limit = sharing.full_since_ns != 0
         if self.tests_connection_limit and self.node.has_working_socket():
             # Allow this connect only half of the timeout. If it fails, the other half is left for waiting to
@@ -198,11 +198,11 @@ class ConnectionOpener:
         """
         raise NotImplementedError
 
-    def handle_refusal(self, cause: str, current: Request | None = None) -> None:
+    def handle_rejection(self, cause: str, current: Request | None = None) -> None:
         """Handle a connection that the node rejected without executing any of its commands."""
         raise NotImplementedError
 
-    def _is_refusal(self, cause: str) -> bool:
+    def _is_rejection(self, cause: str) -> bool:
         """Return whether a connect error indicates the server's connection limit. With TLS, the server just
         disconnects without an error message.
         """
@@ -249,7 +249,7 @@ class ConnectionOpener:
             self._next_address(now, "the server has no address")
         elif node.is_backing_off(now):
             # The probing connection has failed. Do not count the same failure against the node twice.
-            self.ignores_failure = True
+            self.is_failure_ignored = True
             self.end(node.cause)
         else:
             self.state = CONNECTING
@@ -321,8 +321,8 @@ class ConnectionOpener:
         attempt = self._connect_attempt
         if attempt is None:
             attempt = self._connect_attempt = connector.begin(address[1])
-        if attempt.done and self._is_refusal(attempt.cause):
-            self.handle_refusal(attempt.cause)
+        if attempt.done and self._is_rejection(attempt.cause):
+            self.handle_rejection(attempt.cause)
         elif attempt.done and attempt.socket is None:
             self.end(attempt.cause)
         elif attempt.done:
@@ -390,7 +390,7 @@ class ConnectionOpener:
 def enable_keepalive(sock: socket.SocketType) -> None:
     """Enable TCP keepalive, to detect a dead peer or a connection that a firewall or NAT has dropped."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for option, value in _KEEP_ALIVE:
+    for option, value in _KEEPALIVE_OPTIONS:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 

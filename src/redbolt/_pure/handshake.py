@@ -30,7 +30,7 @@ class _HandshakeStep(Request):
         super().__init__(PreparedCommand(TYPE), (b"",), 0, 0, 0)
 
 
-_REQUIRED = _HandshakeStep()  # a required command, such as AUTH or SELECT; an error ends the connection
+_REQUIRED_STEP = _HandshakeStep()  # a required command, such as AUTH or SELECT; an error ends the connection
 _HELLO = _HandshakeStep()  # if HELLO is unsupported, the connection ends and the next one omits HELLO
 _SETNAME = _HandshakeStep()  # CLIENT SETNAME; after an error, later connections to the node omit it
 _PING = _HandshakeStep()  # any reply to PING counts as success, unless it rejects the connection
@@ -54,7 +54,7 @@ def start_handshake(conn: Connection) -> bool:
         name = arguments[1] if arguments[0] == b"CLIENT" else arguments[0]
         if name == b"EVAL":
             arguments = (name, server_uptime.UPTIME_SCRIPT, b"0")
-        conn.send_command(steps.get(name, _REQUIRED), 0, pack_command(arguments))
+        conn.send_command(steps.get(name, _REQUIRED_STEP), 0, pack_command(arguments))
     if not conn.pending_replies and (node.unresponsive or conn.tests_connection_limit) and not node.no_ping:
         conn.send_command(_PING, 0, _PING_DATA)
     return bool(conn.pending_replies)
@@ -119,7 +119,7 @@ def diagnose_disconnect(conn: Connection, request: Request) -> bool | None:
     else:
         node.no_ping |= request is _PING and not conn.is_optional_connect()
     node.note_unsupported()
-    return request not in (_PING, _REQUIRED, _UPTIME)
+    return request not in (_PING, _REQUIRED_STEP, _UPTIME)
 
 
 def _disable_tracking(conn: Connection, request: Request) -> None:
@@ -127,7 +127,7 @@ def _disable_tracking(conn: Connection, request: Request) -> None:
     if request is _TRACKING:
         conn.node.no_tracking = True
     else:
-        conn.node.no_push = True
+        conn.node.no_resp3_push = True
     conn.node.note_unsupported()
     conn.should_reconnect = conn.lacks_tracking = True
 

@@ -42,7 +42,7 @@ _MAX_BATCH = 128  # the maximum number of leases per batch
 _BACKLOG_THRESHOLD = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
 _MAX_READS = 8
 _TIMEOUT_NS = 1_000_000_000
-_CHECK_AGAIN_NS = 1_000_000_000  # wake at least this often, as poll timeouts exclude system suspend time
+_MAX_SLEEP_NS = 1_000_000_000  # wake at least this often, as poll timeouts exclude system suspend time
 
 _PENDING_WRITE_FAULT: Final[NodeResult] = (FAULT, 0, "an earlier write of the token is unanswered")
 
@@ -70,7 +70,7 @@ class RenewalScheduler:
         self.conn_set: ConnectionSet | None = None
         self.answered: deque[RenewalRequest] = deque()
         self._due_ns = self.surplus_due_ns = NEVER
-        self._changed: dict[weakref.ref[Renewal], None] = {}
+        self._changed_leases: dict[weakref.ref[Renewal], None] = {}
         self._woken = False
         self._closing = False
         self._leases: set[weakref.ref[Renewal]] = set()
@@ -83,14 +83,14 @@ class RenewalScheduler:
         self._awaiting_connection: list[list[RenewalRequest]] = [[] for _ in self._pool.nodes]
         self._processing: list[Renewal] = []
         # The connections whose batched commands have yet to be flushed.
-        self._unsent: dict[Connection, None] = {}
+        self._unflushed_conns: dict[Connection, None] = {}
         self._is_throttled = False
         self._used_ns = 0
         self.begun_ns = 0  # when the scheduler last began to process due leases
 
     def tokens_of(self, key: bytes) -> list[bytes]:
         """Return the tokens of the current leases on a key."""
-        renewals = filter(None, [ref() for ref in {*list(self._changed), *self._leases.copy()}])
+        renewals = filter(None, [ref() for ref in {*list(self._changed_leases), *self._leases.copy()}])
         return [each.token for each in renewals if each.key == key and not (each.stopped or each.lost)]
 
     # ---- Job interface ----
@@ -98,7 +98,7 @@ class RenewalScheduler:
     @property
     def due_ns(self) -> int:
         """When `do_work` has to run next."""
-        return 0 if self._changed or self._woken else self._due_ns
+        return 0 if self._changed_leases or self._woken else self._due_ns
 
     @due_ns.setter
     def due_ns(self, when_ns: int) -> None:
@@ -165,7 +165,7 @@ class RenewalScheduler:
         # Reopen the pool here, because doing so in the watchdog could override a concurrent `close`.
         self._pool.closed_ns = 0
         self._closing = False
-        self._changed[renewal.ref] = None
+        self._changed_leases[renewal.ref] = None
         started_ns, length_ms, until_ns = renewal.validity
         validity_ns = until_ns - started_ns
         if validity_ns > length_ms * _MS:
@@ -188,14 +188,14 @@ class RenewalScheduler:
 
     def unregister(self, renewal: Renewal) -> None:
         """Unregister a stopped lease. Most leases are stopped before the watchdog has scheduled them."""
-        self._changed.pop(renewal.ref, None)
+        self._changed_leases.pop(renewal.ref, None)
         self._leases.discard(renewal.ref)
 
     def reschedule(self, renewal: Renewal) -> None:
         """Schedule a lease again after a change."""
         if renewal.generation != process.generation:
             return
-        self._changed[renewal.ref] = None
+        self._changed_leases[renewal.ref] = None
         WATCHDOG.schedule(self, min(renewal.due_ns(), renewal.renewal_deadline_ns()))
 
     def wake(self) -> None:
@@ -206,18 +206,18 @@ class RenewalScheduler:
 
     def close(self) -> None:
         """End all renewals as if no node could be reached, and close the connections."""
-        for ref in [*list(self._changed), *self._leases.copy()]:
+        for ref in [*list(self._changed_leases), *self._leases.copy()]:
             renewal = ref()
             if renewal is not None and not renewal.stopped and renewal.generation == process.generation:
                 renewal.lose(UNANSWERED)
-            self._changed.pop(ref, None)
+            self._changed_leases.pop(ref, None)
             self._leases.discard(ref)
         self._closing = True
         self.wake()
 
     def has_leases(self) -> bool:
         """Return whether any leases are registered."""
-        return bool(self._leases or self._changed)
+        return bool(self._leases or self._changed_leases)
 
     # ---- leases that the watchdog is working on ----
 
@@ -231,12 +231,12 @@ class RenewalScheduler:
     def _end_processing(self) -> None:
         """Flush the batched commands, and mark their leases as no longer in use by the watchdog."""
         try:
-            for conn in self._unsent:
+            for conn in self._unflushed_conns:
                 if conn.state == READY:
                     with conn.lock:
                         conn.flush()
         finally:
-            self._unsent.clear()
+            self._unflushed_conns.clear()
             for renewal in self._processing:
                 renewal.is_processing = False
             self._processing.clear()
@@ -246,11 +246,11 @@ class RenewalScheduler:
         with conn.lock:
             conn.conn_set.unfinished = True
             conn.send_pending_undos(now)
-            if conn.has_unverified and request.command.is_attempt:
+            if conn.has_unverified_write and request.command.is_attempt:
                 conn.resend_unverified()
             conn.postpone_health_check(now)
             conn.defer(request, variant, data)
-        self._unsent[conn] = None
+        self._unflushed_conns[conn] = None
         self._used_ns = now
 
     def resend_as_variant(
@@ -293,9 +293,9 @@ class RenewalScheduler:
 
     def _reschedule_changed(self) -> None:
         """Schedule new and changed leases. Remove outdated heap entries if there are too many."""
-        for ref in list(self._changed):
+        for ref in list(self._changed_leases):
             self._leases.add(ref)  # add before removing, so that `close` can always find the lease
-            self._changed.pop(ref, None)
+            self._changed_leases.pop(ref, None)
             renewal = ref()
             if renewal is not None and not renewal.stopped and not renewal.lost:
                 self._schedule(renewal)
@@ -669,7 +669,7 @@ class RenewalScheduler:
             for request, _, _ in snapshot(conn.pending_replies):
                 if request.accepts_votes:
                     request.count_vote(index, cause)
-            self._pool.clean_up_after(conn)
+            self._pool.clean_up_connection(conn)
             if conn.should_reconnect and not conn.lacks_tracking and self._awaiting_connection[index]:
                 # Reconnect immediately, because a new connection is not expected to fail in the same way.
                 self._handle_state_change(
@@ -744,4 +744,4 @@ class RenewalScheduler:
             when_ns = heap[0][_DUE_NS]
             self._schedule_run(max(when_ns, now + _MS) if self._is_throttled else when_ns)
         if self._leases:
-            self._schedule_run(now + _CHECK_AGAIN_NS)
+            self._schedule_run(now + _MAX_SLEEP_NS)

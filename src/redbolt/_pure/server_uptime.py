@@ -19,7 +19,7 @@ UPTIME_SCRIPT: Final = (
 
 _UPTIME_REPLY = re.compile(rb"(-?)([0-9]{1,18}) ([0-9a-f]*)", re.IGNORECASE)
 _MAX_UPTIME_S = 1 << 30
-_S = 1_000_000_000
+_NS_PER_S = 1_000_000_000
 
 
 class ServerRun:
@@ -45,12 +45,12 @@ def record_server_run(server: Hashable, reply: bytes | int, now: int) -> ServerR
     the local clock.
     """
     if isinstance(reply, int):
-        return ServerRun(now + (1 - min(max(0, reply), _MAX_UPTIME_S)) * _S, now)
+        return ServerRun(now + (1 - min(max(0, reply), _MAX_UPTIME_S)) * _NS_PER_S, now)
     match = _UPTIME_REPLY.fullmatch(reply)
     if match is None:
         return None
     uptime_s = 0 if match[1] else min(int(match[2]), _MAX_UPTIME_S)
-    started_ns = now + (1 - uptime_s) * _S
+    started_ns = now + (1 - uptime_s) * _NS_PER_S
     if not match[3]:
         return ServerRun(started_ns, now)
     runs = _runs.setdefault(server, {})

@@ -30,23 +30,23 @@ class SocketSharing:
     Attributes:
         full_since_ns: when the node started rejecting all new connections; 0 if it accepts them.
         retry_ns: when the next connect may be tried.
-        refused_ns: when the node last rejected a connection; 0 if it never has.
-        refusal: the error message of that rejection.
+        rejected_ns: when the node last rejected a connection; 0 if it never has.
+        rejection_text: the error message of that rejection.
         users: the connections that have a socket, or are opening one.
         spares: open connections that belong to no set, each with the time it became unused.
         waiters: the waiting connections in order of arrival, each with the time it last polled for a spare.
     """
 
     def __init__(self) -> None:
-        self.full_since_ns = self.retry_ns = self.refused_ns = 0
-        self.refusal = ""
+        self.full_since_ns = self.retry_ns = self.rejected_ns = 0
+        self.rejection_text = ""
         self.users: set[ConnectionOpener] = set()
         self.spares: deque[tuple[Connection, int]] = deque()
         self.waiters: dict[ConnectionOpener, int] = {}
 
-    def note_refusal(self, cause: str, now: int) -> None:
-        self.refusal = cause
-        self.refused_ns = now
+    def note_rejection(self, cause: str, now: int) -> None:
+        self.rejection_text = cause
+        self.rejected_ns = now
         self.full_since_ns = self.full_since_ns or now
         backoff_ns = (
             MAX_REJECTION_BACKOFF_NS
@@ -58,7 +58,7 @@ class SocketSharing:
     def has_sockets(self) -> bool:
         return bool(self.users or self.spares)
 
-    def has_just_refused(self, now: int) -> bool:
+    def is_in_rejection_backoff(self, now: int) -> bool:
         """Return whether the node rejected a connection so recently that a key tracker should not
         connect yet.
         """

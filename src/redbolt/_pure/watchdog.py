@@ -124,7 +124,7 @@ class Watchdog:
             return False  # a thread that outlives its subinterpreter is fatal to the process
         if not self._has_offset_hook:
             self._has_offset_hook = True
-            clock.on_offset(self._on_offset)
+            clock.on_offset(self._on_clock_offset)
         is_patched = bool(process.patched_by())
         try:
             # The new OS thread runs only once it gets the GIL. Take the mutex now, so that no second thread
@@ -144,7 +144,7 @@ class Watchdog:
         self._last_started = background.thread
         return True
 
-    def _on_offset(self, offset_ns: int) -> None:
+    def _on_clock_offset(self, offset_ns: int) -> None:
         if self._run_lock.locked():
             self.wake()
 

@@ -90,7 +90,7 @@ class Command:
     old_token_index: int = 0
 
     @property
-    def native_variants(self) -> int:
+    def plain_variant_count(self) -> int:
         """The number of leading variants that are plain commands, not scripts. Once a node has answered such
         a variant, it can be sent without waiting for the reply.
         """
@@ -114,7 +114,7 @@ class Command:
 
 
 def script(name: str, *argv: Part, keys: tuple[Part, ...] = ()) -> Variants:
-    return _variants(name, b"%d" % (1 + len(keys)), KEY, *keys, *argv)
+    return _variants_of_script(name, b"%d" % (1 + len(keys)), KEY, *keys, *argv)
 
 
 def non_idempotent_script(name: str, *argv: Part) -> Variants:
@@ -128,7 +128,7 @@ def variadic_script(name: str, *keys: Part) -> Variants:
     """Return the variants of a script that takes any number of keys and arguments. Argument 2 is the key
     count, and argument 3 packs the remaining keys and the script's arguments.
     """
-    return _variants(name, 2, KEY, *keys, -3)
+    return _variants_of_script(name, 2, KEY, *keys, -3)
 
 
 def source_of(name: str) -> bytes:
@@ -136,7 +136,7 @@ def source_of(name: str) -> bytes:
     return _load_lua(f"{name}.lua")
 
 
-def _variants(name: str, *parts: Part) -> Variants:
+def _variants_of_script(name: str, *parts: Part) -> Variants:
     text = _load_lua(f"{name}.lua")
     return _variants_of_source(ALLOW_UNDECLARED_KEYS + text if b"is_apart(" in text else text, *parts)
 

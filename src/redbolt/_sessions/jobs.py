@@ -107,6 +107,6 @@ class OnceLock(SessionLock):
             earliest_ms = max(earliest_ms, due_ms - period.early_tolerance, began_ms + period.every // 3)
 
         if self._succeeded:
-            grant.record_until_ns = grant.valid_until_ns()
+            grant.record_deadline_ns = grant.valid_until_ns()
         last_ms = began_ms if self._succeeded else self._last_ms
         yield from grant.release(b"%d %d %d" % (earliest_ms, due_ms, last_ms))

@@ -23,7 +23,7 @@ from redbolt._holders.blocks import (
     release_block,
     unhide_lease,
 )
-from redbolt._holders.call_drivers import Calls
+from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
 from redbolt._holders.labels import call_site_label
@@ -67,7 +67,7 @@ class SessionLock(SessionBase):
         finally:
             steps.close()
 
-    def _run_calls(self, calls: Calls) -> Any:
+    def _run_calls(self, calls: CallGenerator) -> Any:
         """Drive a generator by executing each call that it yields, and return its result."""
         raise NotImplementedError
 
@@ -94,7 +94,7 @@ class SessionLock(SessionBase):
 
     # ---- acquiring ----
 
-    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
+    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> CallGenerator:
         began_ns = now_ns()
         deadline_ns = self._deadline_ns(blocking, blocking_timeout)
         caller = self._current_caller()
@@ -125,7 +125,7 @@ class SessionLock(SessionBase):
                         break
                 if pending.granted is not None:
                     self._start_max_hold(pending.granted)
-                    self._expect_release(pending.granted, label)
+                    self._register_leak_warning(pending.granted, label)
                     claim = self._register_claim(pending.granted, caller)
 
             if events.observers:
@@ -156,7 +156,7 @@ class SessionLock(SessionBase):
         claim.grant.abandon()
         return None
 
-    def _expect_release(self, grant: SessionGrant, label: bytes) -> None:
+    def _register_leak_warning(self, grant: SessionGrant, label: bytes) -> None:
         """Arrange for a warning if the grant is garbage collected, and so expires, without a release."""
         if grant.ends_when_collected:
             leak_warnings.expect_release(grant, self._server_key, b"" if self._token_label else label)
@@ -164,7 +164,7 @@ class SessionLock(SessionBase):
     def _start_max_hold(self, grant: SessionGrant) -> None:
         """Start the ``max_hold`` timer for a new grant."""
         if self._max_hold is not None:
-            grant.hold_until_ns = now_ns() + int(self._max_hold * 1e9)
+            grant.max_hold_deadline_ns = now_ns() + int(self._max_hold * 1e9)
 
     def _belongs_to_caller(self, claim: Claim, caller: Caller) -> bool:
         return claim.owner == caller.owner and caller.is_inside(claim)
@@ -186,7 +186,7 @@ class SessionLock(SessionBase):
             return False
         if own_claim is None and deadline_ns is None and self._entry_kind != "permit":
             own_claim = self._find_claim(caller, "lock", "write", "read")
-        if own_claim is not None and self._thread_local and caller.is_calling(own_claim.key):
+        if own_claim is not None and self._thread_local and caller.is_current_caller(own_claim.key):
             if self._entry_kind == "permit":
                 raise LockError(
                     f"this caller already holds a permit of {quoted(self.name)} through this object: create a"
@@ -214,7 +214,7 @@ class SessionLock(SessionBase):
 
     # ---- releasing ----
 
-    def _release_calls(self, claim: Claim | None = None) -> Calls:
+    def _release_calls(self, claim: Claim | None = None) -> CallGenerator:
         """Release the lock once. A reentrant lock may stay held. ``claim`` defaults to the caller's."""
         claim = claim or self._own_claim()
         if claim is None or claim.ended or claim.grant.is_inherited:
@@ -257,7 +257,7 @@ class SessionLock(SessionBase):
 
     # ---- blocks ----
 
-    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
+    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> CallGenerator:
         if not (yield self.acquire):
             raise self._timeout_error((yield self.holder))
         caller = self._current_caller()
@@ -266,14 +266,16 @@ class SessionLock(SessionBase):
         watch_block(bound, self, block)
         return self
 
-    def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
+    def _exit_calls(self, anchor: object, error: BaseException | None) -> CallGenerator:
         if self._is_caller_destroyed():
             self._abandon_block(anchor)
             return
 
         caller = self._current_caller()
         try:
-            yield from self._end_calls(find_block(self, anchor, caller, lease_of(self, caller) is not None))
+            yield from self._end_block_calls(
+                find_block(self, anchor, caller, lease_of(self, caller) is not None)
+            )
         except LockError as problem:
             report_release_error(problem, error)
 
@@ -293,7 +295,7 @@ class SessionLock(SessionBase):
         if not claim.grant.ended:
             claim.grant.abandon()
 
-    def _end_calls(self, block: Block[Claim] | None) -> Calls:
+    def _end_block_calls(self, block: Block[Claim] | None) -> CallGenerator:
         """Exit a ``with`` block and release its claim. If ``block`` is None, release the caller's claim."""
         hidden = None
         if block is not None:

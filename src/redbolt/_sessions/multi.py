@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from redbolt._base.arguments import Seconds
 from redbolt._holders.blocks import Block
-from redbolt._holders.call_drivers import Calls
+from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.multi import MemberOperations, acquire_all, refused_member, release_all
 from redbolt._holders.multi_base import MultiLockBase
 from redbolt._holders.multi_blocks import begin_blocks, end_blocks
@@ -33,7 +33,7 @@ class MultiBase(MultiLockBase[L]):
     def _lock_id(lock: SessionLock) -> tuple[str, bytes]:
         return lock._lock_identity
 
-    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> Calls:
+    def _acquire_calls(self, blocking: bool | None, blocking_timeout: Seconds | None) -> CallGenerator:
         locks = self.locks
         operations = MemberOperations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
@@ -44,18 +44,18 @@ class MultiBase(MultiLockBase[L]):
             locks, [tuple(range(len(locks)))], operations, self._wait_limits(blocking, blocking_timeout)
         )
 
-    def _release_calls(self) -> Calls:
+    def _release_calls(self) -> CallGenerator:
         locks = self.locks
         return release_all([tuple(range(len(locks)))], None, lambda index: locks[index].release())
 
-    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> Calls:
+    def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> CallGenerator:
         if not (yield self.acquire):
             refusal = yield from self._refusal_calls()
             raise self._not_acquired_error([lock._server_key for lock in self.locks], refusal)
         begin_blocks(anchor, self.locks, self.locks[0]._current_caller(), bound)
         return self
 
-    def _refusal_calls(self) -> Calls:
+    def _refusal_calls(self) -> CallGenerator:
         """Look up the holder of the lock that could not be acquired; see `_not_acquired_error` for the
         result.
         """
@@ -67,9 +67,9 @@ class MultiBase(MultiLockBase[L]):
         except LockError as problem:
             return lock._server_key, problem
 
-    def _exit_calls(self, anchor: object, error: BaseException | None) -> Calls:
+    def _exit_calls(self, anchor: object, error: BaseException | None) -> CallGenerator:
         def end(lock: SessionLock, block: Block[Claim] | None) -> Any:
-            return lock._run_calls(lock._end_calls(block))
+            return lock._run_calls(lock._end_block_calls(block))
 
         if self.locks[0]._is_caller_destroyed():
             for lock in self.locks:

@@ -10,7 +10,7 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import NoOptions
 from redbolt._holders.blocks import anchor_of_block
-from redbolt._holders.call_drivers import Calls, run_calls
+from redbolt._holders.call_drivers import CallGenerator, run_calls
 from redbolt._holders.callers import calling_thread
 from redbolt._holders.labels import Holder
 from redbolt._holders.with_statements import exit_of_statement, watched_exit
@@ -56,7 +56,7 @@ class Lost(Loss):
 class _ContextManagerMixin:
     __slots__ = ()
 
-    _enter_calls: Callable[..., Calls]
+    _enter_calls: Callable[..., CallGenerator]
 
     def __enter__(self) -> Self:
         bound = exit_of_statement(self)
@@ -85,7 +85,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
 
     _current_caller = staticmethod(calling_thread)
 
-    def _run_calls(self, calls: Calls) -> Any:
+    def _run_calls(self, calls: CallGenerator) -> Any:
         return run_calls(calls)
 
     @property

@@ -36,7 +36,7 @@ class SqlBase(SessionLock):
     Its fencing token is the server's time in microseconds, or the previous token + 1 if that is higher.
     """
 
-    _own_options = "schema, "
+    _extra_options_text = "schema, "
     _can_verify = True
     _lifetime_hint = (
         "a lock on a database is renewed until its release, so it has no {what}: use max_hold to limit"
@@ -91,7 +91,7 @@ class SqlBase(SessionLock):
         self, label: bytes, deadline_ns: int | None, pending: PendingAcquire
     ) -> BlockingSteps:
         row = self._session_backend
-        row.may_block_pool = occupies_pooled_connection(self._address)
+        row.occupies_pool_slot = occupies_pooled_connection(self._address)
         return row.acquire(label, deadline_ns, pending)
 
     def _release_grant(self, grant: SessionGrant) -> BlockingSteps:

@@ -63,7 +63,7 @@ class NewConnection(NamedTuple):
 
 class ConnectionOpener:
     """Opens connections for one `redbolt._sql.managed_connection.ManagedConnection`. Only the thread using
-    the link may modify it.
+    the `ManagedConnection` may modify it.
 
     Attributes:
         failed_ns: when a caller was last refused a connection, or timed out waiting for one; 0 if never.

@@ -20,7 +20,7 @@ happen in short-lived threads.
 
 If redbolt could not confirm that a statement has ended, its next connection looks the statement up in
 ``pg_stat_activity`` or the process list, and cancels it. That needs no extra permission. While two such
-statements from one `ManagedConnection` are still running, the link sends no more, and calls raise
+statements from one `ManagedConnection` are still running, it sends no more, and calls raise
 ``NodesUnavailable``. Behind PgBouncer the lookup finds nothing, so PgBouncer's pool size limits the stuck
 statements instead.
 """
@@ -54,7 +54,7 @@ _MS: Final = 1_000_000
 _MIN_TIMEOUT_NS: Final = 500 * _MS
 _DROP_CHECK_AFTER_NS: Final = 250 * _MS  # after this idle time, the network may have dropped the connection
 # After this idle time, a rejected statement is retried on a new connection.
-_OUTDATED_AFTER_NS: Final = 3000 * _MS
+_RETRY_REJECTED_AFTER_IDLE_NS: Final = 3000 * _MS
 _PING_AFTER_NS: Final = 55_000 * _MS  # after this idle time, a connection is pinged before it is used
 # The timeout for checking whether an idle connection blocks maintenance. It is below 1 s, the minimum time
 # that a caller waits for the connection, so the check cannot make a caller time out.
@@ -157,11 +157,11 @@ class FailureTracker:
 
 
 class ManagedConnection:
-    """A database connection, or "link", that is shared by several threads, one at a time.
+    """A database connection that is shared by several threads, one at a time.
 
     Attributes:
-        replied_ns: when the database last executed a statement from this link.
-        is_connected: whether the link was connected when it was last used, and has not been closed since.
+        replied_ns: when the database last executed a statement from this connection.
+        is_connected: whether it was connected when it was last used, and has not been closed since.
         is_pooled: whether the latest connection went through a pooler.
     """
 
@@ -177,7 +177,7 @@ class ManagedConnection:
 
         self._idle_session: Session | None = None
         self._active_session: Session | None = None
-        self._checked_session: Session | None = None
+        self._cleaned_up_session: Session | None = None
         self._sent_ns = 0
         self._last_used_ns = 0
 
@@ -192,11 +192,11 @@ class ManagedConnection:
 
     @property
     def refused_ns(self) -> int:
-        """When this link last failed to open a connection; 0 if never."""
+        """When a connect last failed; 0 if never."""
         return self._opener.failed_ns
 
     def should_fall_back_to(self, other: ManagedConnection) -> bool:
-        """Return whether to send statements through ``other``, because only that link is connected."""
+        """Return whether to send statements through ``other``, because only that one is connected."""
         return not self.is_connected and other.is_connected and self._opener.is_failing
 
     def run(
@@ -211,7 +211,7 @@ class ManagedConnection:
     ) -> Rows:
         """Execute one statement; see `redbolt._sql.database.Database.run`.
 
-        Raises `NoEffect` if this link `should_fall_back_to` the other link.
+        Raises `NoEffect` if this connection `should_fall_back_to` the other.
         """
         priority_lock = self._priority_lock
         session = None
@@ -224,7 +224,7 @@ class ManagedConnection:
             until_ns = max(until_ns, self.replied_ns + reply_timeout_ns)
             is_late = now >= until_ns and self._failed_ns > until_ns - reply_timeout_ns
             if is_late or self.should_fall_back_to(other):
-                # Fail without sending: other threads have already failed to reach the database on this link.
+                # Fail without sending: other threads have already failed to reach the database this way.
                 raise NoEffect(self._timeout_reason())
             until_ns = max(until_ns, now + _MIN_TIMEOUT_NS)
 
@@ -235,7 +235,9 @@ class ManagedConnection:
             ):
                 self._failures.latest_ns = now
                 self.close()
-            may_be_outdated = self._idle_session is not None and now > self._last_used_ns + _OUTDATED_AFTER_NS
+            may_be_outdated = (
+                self._idle_session is not None and now > self._last_used_ns + _RETRY_REJECTED_AFTER_IDLE_NS
+            )
 
             try:
                 session, self._idle_session = self._idle_session or self._get_session(other, until_ns), None
@@ -243,7 +245,7 @@ class ManagedConnection:
                 self.is_connected = True
                 if self._last_used_ns < max(self._failures.latest_ns, now - _PING_AFTER_NS):
                     self._ping(session, until_ns)
-                if session is not self._checked_session:
+                if session is not self._cleaned_up_session:
                     self._cancel_abandoned_statements(session, until_ns)
 
                 sent_ns = self._sent_ns = now_ns()
@@ -347,7 +349,7 @@ class ManagedConnection:
         if len(self._abandoned_session_ids) >= _MAX_STUCK_STATEMENTS:
             raise NoEffect("earlier statements are stuck on the server despite being cancelled")
 
-        self._checked_session = session
+        self._cleaned_up_session = session
 
     def _ping(self, session: Session, until_ns: int) -> None:
         """Test an idle connection with a statement that is harmless if it gets lost."""
@@ -436,7 +438,7 @@ class ManagedConnection:
     # ---- closing ----
 
     def is_spare(self, other: ManagedConnection, idle_ns: int) -> bool:
-        """Return whether this link has been idle for ``idle_ns``, and ``other`` has replied more recently."""
+        """Return whether this one has been idle for ``idle_ns``, and ``other`` has replied more recently."""
         has_connection = self.is_connected or self._opener.has_succeeded
         is_idle = now_ns() >= self._last_used_ns + idle_ns
         return has_connection and is_idle and other.is_connected and other.replied_ns > self.replied_ns
@@ -478,7 +480,7 @@ class ManagedConnection:
             self._opener.drop()
             self._cancellation.drop()
             idle, self._idle_session = self._idle_session, None
-            self._checked_session = None
+            self._cleaned_up_session = None
             self.is_connected = False
             if idle is not None:
                 idle.close()

@@ -85,7 +85,7 @@ class Pin:
         self._database = weakref.ref(grant.row.database)
         self._fence = grant.fence
         self.valid_until_ns = grant.confirmed_until_ns()
-        self._is_writable = bool(grant.row.statements.resume)
+        self._can_write_lease = bool(grant.row.statements.resume)
 
         # A pool thread may serve the next web request before the commit, so only the current request may
         # reacquire the lock. This is unnecessary with Django, where both requests use the same connection.
@@ -98,7 +98,7 @@ class Pin:
     @property
     def is_expired(self) -> bool:
         """Whether the caller can no longer reacquire the lock through this pin."""
-        if not self._is_writable and (self._grant() is None or now_ns() >= self.valid_until_ns):
+        if not self._can_write_lease and (self._grant() is None or now_ns() >= self.valid_until_ns):
             return True
         return not self.transaction.may_be_open
 
@@ -118,7 +118,7 @@ class Pin:
     def release(self, grant: RowGrant, send: Callable[[], bool]) -> bool:
         """Send the release of a grant, unless a later grant has taken over its token."""
         with self._mutex:
-            if not self._is_writable and self._grant() is not grant:
+            if not self._can_write_lease and self._grant() is not grant:
                 return True
             self._release_count += 1
 
@@ -131,7 +131,7 @@ class Pin:
 
     def resume(self, row: Row, label: bytes, pending: PendingAcquire) -> None:
         """Reacquire the lock if its row is still pinned. Otherwise the caller has to acquire it as usual."""
-        grant = self._write_lease(row, label) if self._is_writable else self._take_over(row)
+        grant = self._write_lease(row, label) if self._can_write_lease else self._take_over(row)
         if grant is not None:
             self.is_resumed = True
             grant.pin = self

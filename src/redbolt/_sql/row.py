@@ -37,7 +37,7 @@ __all__ = ["Row", "RowGrant"]
 T = TypeVar("T")
 _MS: Final = 1_000_000
 _BACKOFF_NS: Final = 50 * _MS  # the backoff after a failure
-_REGISTER_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
+_REGISTER_WAITER_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
 # How long a registration as the next waiter keeps other waiters out. A live waiter refreshes it.
 _NEXT_WAITER_TTL_US: Final = 1_000_000
 # If a row stays locked for longer, assume that a user's transaction locks it.
@@ -80,7 +80,7 @@ class Row:
         self.id = hashlib.sha256(key).digest()
         self.lease_ns = int(timeout * 1e9)
         # Whether the caller's transaction occupies a connection in the PgBouncer pool that the lock needs.
-        self.may_block_pool = False
+        self.occupies_pool_slot = False
         self.reply_timeout_ns = min(max(self.lease_ns // 10, 1000 * _MS), 3000 * _MS)
 
     @property
@@ -137,7 +137,7 @@ class Row:
         text = (
             f"the database {self.database.display_name} is unavailable for lock {quoted(self.key)}: {cause}"
         )
-        if self.may_block_pool:
+        if self.occupies_pool_slot:
             text += _POOL_FULL_HINT
         return NodesUnavailable(text, self.key)
 
@@ -323,14 +323,14 @@ class RowGrant(SessionGrant):
         self.record = record
         row.database.forget(self)
         self.end()
-        while now_ns() + row.reply_timeout_ns < self.record_until_ns:
+        while now_ns() + row.reply_timeout_ns < self.record_deadline_ns:
             try:
                 return remove(timeout_start_ns(row.database.last_call_ns) + row.reply_timeout_ns)
             except Unavailable as error:
                 if not isinstance(error, Conflict):
                     began_ns = now_ns()
             yield _BACKOFF_NS / 1e9
-        return row.retry_until_reply(remove, self.record_until_ns)
+        return row.retry_until_reply(remove, self.record_deadline_ns)
 
 
 class _Acquire:
@@ -381,7 +381,7 @@ class _Acquire:
             silence_ns = now - max(self._began_ns, database.replied_ns)
             if end_ns == NEVER and database.fault and silence_ns > max(row.lease_ns, row.reply_timeout_ns):
                 raise row.unavailable_error(row.fault)
-            if row.may_block_pool and database.fault and silence_ns >= row.reply_timeout_ns:
+            if row.occupies_pool_slot and database.fault and silence_ns >= row.reply_timeout_ns:
                 raise row.unavailable_error(row.fault)
 
             # Only the first waiter in this process polls. The others sleep until they are woken.
@@ -430,7 +430,7 @@ class _Acquire:
         if next_waiter == self._id:
             is_due = state.next_waiter_left_us < _NEXT_WAITER_TTL_US // 2
         else:
-            is_due = waited_ns > _REGISTER_AFTER_NS and (
+            is_due = waited_ns > _REGISTER_WAITER_AFTER_NS and (
                 next_waiter is None or state.next_waiter_waited_us < waited_ns // 1000
             )
         if is_due:

@@ -47,7 +47,7 @@ _DATA_TYPES: Final = {ASSIGN: GET, ASSIGN_FIELD: HGET, b"HDEL": HGET, b"SADD": S
 
 Deleting a key counts as a separate type, `DELETE`.
 """
-_ORDINARY_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+_COMMON_USER_ERRORS: Final = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 
 
 class Run(Transaction):
@@ -85,7 +85,7 @@ class Run(Transaction):
     def _begin_batch(self, data: Data) -> None:
         """Run the holder's own function, which is the first in the batch."""
         self._execute(data)
-        self._expect_unchanged(data)
+        self._add_preconditions(data)
         self._is_in_batch = True
 
     def _raise_injected_error(self, data: Data) -> None:
@@ -94,7 +94,9 @@ class Run(Transaction):
         An injected timeout is an example. Such an exception is recognised because it does not come from a
         ``raise`` statement and does not recur when the function is rerun.
         """
-        if isinstance(self._error, _ORDINARY_ERRORS) and self._error.args:  # injected exceptions have no args
+        if (
+            isinstance(self._error, _COMMON_USER_ERRORS) and self._error.args
+        ):  # injected exceptions have no args
             return
         traceback = None if self._error is None else self._error.__traceback__
         while traceback is not None and traceback.tb_next is not None:
@@ -186,7 +188,7 @@ class Batch:
             for item in self._items_from_batch:
                 run._values_read.pop(item, None)
             if run._values_read:
-                run._expect_unchanged(data)
+                run._add_preconditions(data)
             self._extend(changes, data_types)
 
         run._is_in_batch = True

@@ -52,7 +52,7 @@ class CommitHandOff:
         if waiter is None:
             return b"", b""
         self.token = waiter.new_token()
-        waiter.note_holder(engine)
+        waiter.wake_if_other_engine(engine)
         return self.token, b"%d" % waiter.spec.lease_ms
 
     def confirm(self, votes: Votes | None, pipelined: PipelinedCommands | None) -> bool:

@@ -55,7 +55,7 @@ class Reservation:
 
     def cancel_if_dead(self) -> None:
         """Drop the connection if the server has closed it since the pool's checks at the checkout."""
-        if not any(map(_avoids_dead_connections, self.pools)):
+        if not any(map(_has_pre_ping_or_recycle, self.pools)):
             return
         if (connection := self._pop_connection()) is None:
             return
@@ -108,7 +108,7 @@ class Reservation:
                 self.cancel()
 
 
-def _avoids_dead_connections(pool: Pool) -> bool:
+def _has_pre_ping_or_recycle(pool: Pool) -> bool:
     """Return whether the pool has ``pool_pre_ping`` or ``pool_recycle``."""
     return bool(getattr(pool, "_pre_ping", False)) or getattr(pool, "_recycle", -1) > -1
 

@@ -22,9 +22,9 @@ from redbolt._waiting.waiter import Waiter
 from redbolt.errors import quoted
 from redbolt.retry import jitter
 
-__all__ = ["METHODS", "STALE_NS", "KeyWatch", "exponential_backoff_ns"]
+__all__ = ["STALE_NS", "WAIT_METHODS", "KeyWatch", "exponential_backoff_ns"]
 
-METHODS: Final = tuple(WaitMethod)
+WAIT_METHODS: Final = tuple(WaitMethod)
 _METHODS_BY_NAME: Final = {method.value: method for method in WaitMethod}
 _METHODS_WITHOUT_CHANNEL: Final = WaitMethod.QUEUE, WaitMethod.TRACKING, WaitMethod.POLLING
 # PTTL returns these values for a key without an expiry, and for a missing key.
@@ -54,11 +54,11 @@ class _NodeState:
 
     next_query_ns: int = 0  # the time of the next query
     # The time at which the key expires or the node's reply becomes overdue.
-    free_ns: int = NEVER
+    earliest_free_ns: int = NEVER
     changed_ns: int = 0  # when the node last reported a change
     has_changed: bool = False  # whether the key changed since the last attempt
     is_tracked: bool = False  # whether the node will report the next change
-    lacks_method: bool = False  # true if the node does not support the waiting method
+    lacks_wait_method: bool = False  # true if the node does not support the waiting method
     disconnects: int = 0  # consecutive connection losses
 
 
@@ -82,7 +82,7 @@ class KeyWatch:
         self._spec = spec = waiter.spec
         self._forced_method = None if waiting is None else _METHODS_BY_NAME[waiting]
         self._preferred_methods: tuple[WaitMethod, ...] = (
-            METHODS if spec.channel else _METHODS_WITHOUT_CHANNEL
+            WAIT_METHODS if spec.channel else _METHODS_WITHOUT_CHANNEL
         )
         if spec.methods:
             self._preferred_methods = tuple(map(_METHODS_BY_NAME.__getitem__, spec.methods))
@@ -177,7 +177,7 @@ class KeyWatch:
 
     # ---- estimating when the key is free ----
 
-    def free_ns(self) -> int:
+    def earliest_free_ns(self) -> int:
         """Return the earliest time at which the key may be free on a quorum of nodes."""
         if self._may_have_missed_change:
             return 0
@@ -185,7 +185,11 @@ class KeyWatch:
             return NEVER
 
         times = sorted(
-            [0 if node.has_changed else node.free_ns for node in self._node_states if not node.lacks_method]
+            [
+                0 if node.has_changed else node.earliest_free_ns
+                for node in self._node_states
+                if not node.lacks_wait_method
+            ]
         )
         # Nodes that do not support the waiting method report nothing, so assume that the key may be free
         # there.
@@ -198,9 +202,9 @@ class KeyWatch:
         for node in self._node_states:
             self._was_refused_after_change |= node.has_changed
             node.has_changed = False
-            if not node.is_tracked or node.free_ns <= now:
+            if not node.is_tracked or node.earliest_free_ns <= now:
                 node.next_query_ns = 0
-                node.free_ns = NEVER
+                node.earliest_free_ns = NEVER
 
         if now >= self._retry_preferred_ns and not self._forced_method:
             self._retry_preferred_ns = NEVER
@@ -223,7 +227,7 @@ class KeyWatch:
         self._node_states = self._node_states or [_NodeState() for _ in self._engine.nodes]
         due_nodes = 0
         for index, node in enumerate(self._node_states):
-            if node.lacks_method or (ticket is not None and is_behind and index != ticket.node):
+            if node.lacks_wait_method or (ticket is not None and is_behind and index != ticket.node):
                 continue
             if now >= node.next_query_ns:
                 due_nodes |= 1 << index
@@ -231,7 +235,7 @@ class KeyWatch:
                     _SLOW_QUERY_INTERVAL_NS if spec.retry_ns and not is_behind else _QUERY_INTERVAL_NS
                 )
                 # If the node does not reply before the next query is due, assume that the key may be free.
-                node.free_ns = min(node.free_ns, node.next_query_ns)
+                node.earliest_free_ns = min(node.earliest_free_ns, node.next_query_ns)
             until_ns = min(until_ns, node.next_query_ns)
 
         if due_nodes and not is_behind:
@@ -263,7 +267,7 @@ class KeyWatch:
         elif not value:  # the connection was lost
             node.is_tracked = False
             node.disconnects += 1
-            node.next_query_ns = node.free_ns = now + exponential_backoff_ns(node.disconnects)
+            node.next_query_ns = node.earliest_free_ns = now + exponential_backoff_ns(node.disconnects)
         else:
             self._note_unsupported(ticket, index, value == CLOSED_IN_HANDSHAKE, now)
 
@@ -292,7 +296,7 @@ class KeyWatch:
         node.has_changed |= may_have_missed and not key_shows_state
 
         never_expires = value == _PTTL_NO_EXPIRY or (value == _PTTL_NO_KEY and not key_shows_state)
-        node.free_ns = NEVER if never_expires else now + (value + 1) * _MS
+        node.earliest_free_ns = NEVER if never_expires else now + (value + 1) * _MS
         node.is_tracked = True
         node.disconnects = 0
 
@@ -300,12 +304,12 @@ class KeyWatch:
         """Record that a node does not support the method of waiting. Fall back to another method if the
         waiter depends on this node.
         """
-        self._node_states[index].lacks_method = True
+        self._node_states[index].lacks_wait_method = True
         if has_disconnected:
             self.retry_preferred_method(now + _QUERY_INTERVAL_NS)
 
         if (ticket is not None and ticket.node == index) or all(
-            node.lacks_method for node in self._node_states
+            node.lacks_wait_method for node in self._node_states
         ):
             reason = "" if has_disconnected else "it does not know or permit SUBSCRIBE with CLIENT TRACKING"
             self.fall_back(index, reason)

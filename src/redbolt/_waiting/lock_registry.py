@@ -17,8 +17,8 @@ from redbolt.lease import Lease
 
 __all__ = [
     "MAX_STREAKS",
-    "STREAK_HOLDS",
-    "STREAK_NS",
+    "MIN_STREAK_ACQUISITIONS",
+    "MIN_STREAK_NS",
     "LockRegistry",
     "QueueKey",
     "all_leases",
@@ -28,10 +28,10 @@ __all__ = [
 QueueKey: TypeAlias = tuple[bytes, Engine]
 """The key of a queue in a registry: the lock's key and its engine."""
 
-# A process lets other processes go first once it has held a lock at least `STREAK_HOLDS` times in a row, for
-# at least `STREAK_NS` in total. Such a series of acquisitions is called a streak.
-STREAK_HOLDS: Final = 16
-STREAK_NS: Final = 16_000_000
+# A process lets other processes go first once it has held a lock at least `MIN_STREAK_ACQUISITIONS` times in
+# a row, for at least `MIN_STREAK_NS` in total. Such a series of acquisitions is called a streak.
+MIN_STREAK_ACQUISITIONS: Final = 16
+MIN_STREAK_NS: Final = 16_000_000
 MAX_STREAKS: Final = 256
 _MIN_SWEEP_THRESHOLD: Final = 64
 # The mutex is reentrant, because a signal handler may create a lock while its thread is creating another.

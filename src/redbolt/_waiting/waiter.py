@@ -148,7 +148,7 @@ class Waiter:
         """Whether a holder is about to hand the lock to this waiter."""
         return not self._unclaimed
 
-    def note_holder(self, engine: Sender) -> None:
+    def wake_if_other_engine(self, engine: Sender) -> None:
         """Wake the waiter if the holder that is about to hand it the lock uses a different engine. That
         holder's event loop could stop permanently, so the waiter needs to set a timeout for the hand-off.
         """

@@ -39,4 +39,4 @@ class ReadWriteLock(ReadWriteBase[ReadLock, WriteLock]):
     """
 
     __slots__ = ()
-    _side_types = ReadLock, WriteLock
+    _read_write_lock_types = ReadLock, WriteLock

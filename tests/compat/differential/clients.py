@@ -116,10 +116,10 @@ def before_each_retry(harness, case, patch, notify):
         patch.setattr(kind, "compute", compute)
 
     manager = harness.module.cluster.NodesManager
-    read_slots = manager.initialize
+    fetch_slot_map = manager.initialize
 
     def initialize(*arguments, **options):
         notify()
-        return read_slots(*arguments, **options)
+        return fetch_slot_map(*arguments, **options)
 
     patch.setattr(manager, "initialize", initialize)

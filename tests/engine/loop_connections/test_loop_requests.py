@@ -194,7 +194,7 @@ async def test_commands_return_the_same_results_on_a_loop_as_in_a_thread(engine_
     flush_server()
     assert [summarize(await start_on_loop(*call)) for call in COMMAND_SEQUENCE] == expected
     flush_server()
-    scripts = [call for call in COMMAND_SEQUENCE if call[0].native_variants == len(call[0].variants)]
+    scripts = [call for call in COMMAND_SEQUENCE if call[0].plain_variant_count == len(call[0].variants)]
     sequential = [summarize(await start_on_loop(*call)) for call in scripts]
     flush_server()
     assert [summarize(await request) for request in [start_on_loop(*call) for call in scripts]] == sequential

@@ -40,7 +40,7 @@ class FakeCountsCommand:
         self._pending_counts = list(counts)
         return command.main(argv)
 
-    def instructions_of(self, rows):
+    def count_instructions(self, rows):
         self.runs.append([row.name for row in rows])
         overrides = self._pending_counts.pop(0)
         return {row.name: overrides.get(row.name, 500 if row.peer else 1000) for row in rows}
@@ -49,9 +49,9 @@ class FakeCountsCommand:
 @pytest.fixture
 def run_command(monkeypatch, tmp_path):
     run_command = FakeCountsCommand()
-    monkeypatch.setattr(command, "instructions_of", run_command.instructions_of)
-    monkeypatch.setattr(callgrind, "require", lambda: None)
-    monkeypatch.setattr(shares, "ACCEPTED", tmp_path / "accepted.json")
+    monkeypatch.setattr(command, "count_instructions", run_command.count_instructions)
+    monkeypatch.setattr(callgrind, "require_valgrind", lambda: None)
+    monkeypatch.setattr(shares, "ACCEPTED_FILE", tmp_path / "accepted.json")
     shares.write(dict.fromkeys(CHECKED_ROWS, 0.5))
     return run_command
 
@@ -98,7 +98,7 @@ def test_check_only_warns_on_an_interpreter_without_recorded_shares(run_command,
 
 @pytest.mark.gate
 def test_ci_builds_the_interpreter_of_the_accepted_shares():
-    root = shares.ACCEPTED.parents[2]
+    root = shares.ACCEPTED_FILE.parents[2]
     version = re.search(r"^version=(.+)", (root / ".ci/python").read_text(), re.MULTILINE)[1]
 
     assert list(shares.read(f"CPython {version} on x86_64")) == CHECKED_ROWS
@@ -192,15 +192,15 @@ def test_cost_per_call_is_the_minimum_batch_or_the_median_under_contention(tmp_p
     dump.write_text(CALLGRIND_DUMP)
     batches = [Batch(5, dump), Batch(10, dump), Batch(1, dump)]
 
-    assert callgrind.per_call(batches, contended=False) == 100
-    assert callgrind.per_call(batches, contended=True) == 200
+    assert callgrind.instructions_per_call(batches, contended=False) == 100
+    assert callgrind.instructions_per_call(batches, contended=True) == 200
 
 
 def test_profile_separates_self_cost_from_callee_cost(tmp_path):
     dump = tmp_path / "dump"
     dump.write_text(CALLGRIND_DUMP)
 
-    own, called = callgrind.by_function([Batch(10, dump)])
+    own, called = callgrind.instructions_by_function([Batch(10, dump)])
 
     assert own == {"enter": 300, "pack": 700}
     assert called == {"enter": 700}

@@ -282,7 +282,9 @@ def main() -> None:
     with ExitStack() as stack:
         if worker.has_short_timeout:
             module = "script_calls" if hasattr(redbolt.Stock, "refund") else "script_base"
-            stack.enter_context(mock.patch(f"redbolt._lock.{module}._RESOLVE_NS", int(SHORT_TIMEOUT * 1e9)))
+            stack.enter_context(
+                mock.patch(f"redbolt._lock.{module}._UNKNOWN_OUTCOME_TIMEOUT_NS", int(SHORT_TIMEOUT * 1e9))
+            )
         if settings["mutant"]:
             # An earlier release cannot import this module.
             mutants = importlib.import_module("tests.long.history.mutants")

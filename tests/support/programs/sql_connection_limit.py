@@ -38,7 +38,7 @@ def share(url, library, needs_both):
 
         if needs_both:
             renew()
-        print(database._caller_link._idle_session.id, flush=True)
+        print(database._caller_connection._idle_session.id, flush=True)
         input()
 
         with ThreadPoolExecutor(8) as pool:

@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 import redbolt
-from redbolt._waiting.lock_registry import STREAK_HOLDS
+from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS
 from tests.support.actors import APIS
 from tests.support.contenders import Contenders
 from tests.support.proxy import FaultProxy
@@ -26,7 +26,7 @@ def contenders(request, engine_kind, valkeys):
 
 
 def begin_last_hold_of_streak(holder, clock):
-    for hold in range(STREAK_HOLDS):
+    for hold in range(MIN_STREAK_ACQUISITIONS):
         if hold:
             holder.release()
         assert holder.do(lambda: holder.lock.acquire(blocking=False))

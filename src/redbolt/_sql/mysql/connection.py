@@ -86,7 +86,7 @@ class Connection:
         self._poll = greenlets.poll()
         self._poll.register(self._driver_connection._sock.fileno(), select.POLLIN)
 
-        self._checked_ns = 0
+        self._read_only_checked_ns = 0
         # Whether to suspect a read-only server if the outstanding statement changes nothing.
         self._may_be_read_only = False
         self._has_statement_replication = False
@@ -108,7 +108,7 @@ class Connection:
                     self.run(f"SET SESSION {setting}", {}, until_ns)
 
     def _check_server(self, until_ns: int) -> None:
-        self._checked_ns = now_ns()
+        self._read_only_checked_ns = now_ns()
         [(is_writable, self._has_statement_replication)] = self.run(_READ_SERVER_STATE, {}, until_ns)
         if not is_writable:
             raise SetupError(STANDBY_MESSAGE)
@@ -152,7 +152,7 @@ class Connection:
         if (
             not count
             and self._may_be_read_only
-            and now_ns() > self._checked_ns + _READ_ONLY_CHECK_INTERVAL_NS
+            and now_ns() > self._read_only_checked_ns + _READ_ONLY_CHECK_INTERVAL_NS
         ):
             self._check_server(max(until_ns, now_ns() + _READ_ONLY_CHECK_INTERVAL_NS))
         return [(result.insert_id,)] * count  # LAST_INSERT_ID() has stored the fencing token in insert_id

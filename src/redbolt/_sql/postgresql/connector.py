@@ -18,7 +18,7 @@ __all__ = ["TIMEOUTS", "connect", "open_connection", "read_settings", "read_url"
 
 TIMEOUTS: Final = {"connect_timeout": 10}
 _KEYWORDS: Final = frozenset(option.keyword.decode() for option in psycopg.pq.Conninfo.get_defaults())
-_ASYNCPG_MODE: Final = re.compile(
+_ASYNCPG_SSL_OPTION: Final = re.compile(
     r"(?<=[?&])ssl=(?=(disable|allow|prefer|require|verify-ca|verify-full)(&|$))"
 )
 # Connection errors are recognised by their class name, so that this works with any driver.
@@ -33,7 +33,7 @@ _PERMANENT_ERROR_PATTERN: Final = (
 def read_url(url: str) -> Settings:
     """Parse a URL into connection settings."""
     if "sslmode=" not in url:
-        url = _ASYNCPG_MODE.sub("sslmode=", url)
+        url = _ASYNCPG_SSL_OPTION.sub("sslmode=", url)
 
     try:
         settings = psycopg.conninfo.conninfo_to_dict(f"postgresql://{url.partition('://')[2]}")
@@ -66,7 +66,7 @@ def read_settings(driver_arguments: Mapping[str, Any]) -> Settings:
 def connect(settings: Mapping[str, Any]) -> psycopg.Connection:
     """Open a connection directly from settings. Driver errors propagate unchanged."""
     arguments: Settings = {**TIMEOUTS, **settings}
-    if hosts.wants_primary(arguments):
+    if hosts.is_multi_host_primary_only(arguments):
         return hosts.connect_to_primary(arguments, psycopg.connect)
     return psycopg.connect(**arguments)
 

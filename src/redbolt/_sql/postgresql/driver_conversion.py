@@ -127,11 +127,11 @@ def _read_session_settings(connection: Any, driver: Any) -> tuple[str, ...]:
         await driver.execute("ROLLBACK")
         return tuple(row)
 
-    session: tuple[str, ...] = _wait_for(read(driver))
+    session: tuple[str, ...] = _await_in_greenlet(read(driver))
     return session
 
 
-def _wait_for(awaitable: Awaitable[Any]) -> Any:
+def _await_in_greenlet(awaitable: Awaitable[Any]) -> Any:
     """Await from inside the greenlet in which an asyncio engine connects."""
     return import_module("sqlalchemy.util").await_only(awaitable)
 
@@ -192,7 +192,7 @@ def _settings_of_asyncpg(driver: Any) -> Settings:
 
     password = params.password() if callable(params.password) else params.password
     if inspect.isawaitable(password):
-        password = _wait_for(password)
+        password = _await_in_greenlet(password)
 
     settings = {
         "host": host,

@@ -12,14 +12,14 @@ import psycopg
 from redbolt._sql.call_thread import call_in_thread, dispose_later
 from redbolt._sql.dialect import Settings
 
-__all__ = ["connect_to_primary", "remember_host", "wants_primary", "with_last_good_host_first"]
+__all__ = ["connect_to_primary", "is_multi_host_primary_only", "remember_host", "with_last_good_host_first"]
 
 _HOST_LIST_OPTIONS: Final = "host", "hostaddr", "port"
 _STAGGER_DELAY: Final = 0.25  # seconds until the next server is tried in parallel
 _last_good_hosts: dict[tuple[str, ...], tuple[str, str]] = {}
 
 
-def wants_primary(settings: Mapping[str, Any]) -> bool:
+def is_multi_host_primary_only(settings: Mapping[str, Any]) -> bool:
     """Return whether the settings list several servers and accept only the primary.
 
     If so, the servers can be tried in any order.
@@ -59,7 +59,7 @@ def _servers(settings: Mapping[str, Any]) -> list[Settings]:
 
 def with_last_good_host_first(settings: Mapping[str, Any]) -> Settings:
     """Return the settings, reordered so that the server that last worked comes first."""
-    if not wants_primary(settings):
+    if not is_multi_host_primary_only(settings):
         return dict(settings)
     servers = _servers(settings)
     return {**settings, **{name: ",".join(server[name] for server in servers) for name in servers[0]}}
@@ -67,7 +67,7 @@ def with_last_good_host_first(settings: Mapping[str, Any]) -> Settings:
 
 def remember_host(settings: Mapping[str, Any], opened: Any) -> None:
     """Remember which server a successful connection reached."""
-    if wants_primary(settings):
+    if is_multi_host_primary_only(settings):
         _last_good_hosts[_host_lists(settings)] = opened.info.host, str(opened.info.port)
 
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
-from redbolt._holders.call_drivers import Calls
+from redbolt._holders.call_drivers import CallGenerator
 from redbolt._redis.commands import Command
 
 __all__ = ["Send", "cluster_retries", "command_arguments", "new_connection", "retry_with_client_policy"]
 
-Send: TypeAlias = Callable[..., Calls]
+Send: TypeAlias = Callable[..., CallGenerator]
 """Sends a command, given as its name and arguments, and returns the reply."""
 
 
@@ -34,12 +34,12 @@ def command_arguments(command: Command, *arguments: bytes) -> tuple[str | bytes 
 
 def retry_with_client_policy(
     client: Any,
-    attempt: Callable[[Send], Calls],
+    attempt: Callable[[Send], CallGenerator],
     error: Exception | None,
-    drive: Callable[[Calls], Any],
+    drive: Callable[[CallGenerator], Any],
     on_failure: Callable[[Any, Exception], Any],
     may_connect: bool,
-) -> Calls:
+) -> CallGenerator:
     """Run the remaining attempts, and return the result of the first that succeeds.
 
     Args:
@@ -86,11 +86,11 @@ def cluster_retries(client: Any) -> bool:
     return bool(client.retry.get_retries() if attempts is None else attempts)
 
 
-def _send_by_client(client: Any, *arguments: str | bytes | int) -> Calls:
+def _send_by_client(client: Any, *arguments: str | bytes | int) -> CallGenerator:
     return (yield partial(client.execute_command, *arguments, NEVER_DECODE=[]))
 
 
-def _send_on_connection(pool: Any, connection: Any, *arguments: str | bytes | int) -> Calls:
+def _send_on_connection(pool: Any, connection: Any, *arguments: str | bytes | int) -> CallGenerator:
     if hasattr(pool, "get_master_address"):  # without this, a new Sentinel connection would go to localhost
         connection.host, connection.port = yield pool.get_master_address
     yield partial(connection.send_command, *arguments)
