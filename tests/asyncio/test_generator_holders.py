@@ -150,7 +150,7 @@ async def test_generator_that_would_wait_for_its_own_lock_gets_an_error(valkey):
 
 @each_type
 @in_loop
-async def test_break_releases_a_reused_lock(valkey, kind):
+async def test_break_out_of_a_generator_releases_a_reused_lock(valkey, kind):
     lock = kind(valkey.url, "chat")
     async for _ in stream(lock):
         break
@@ -283,7 +283,7 @@ async def test_generator_keeps_its_reentrant_hold_after_its_task_releases(valkey
 
 
 @in_loop
-async def test_generator_keeps_its_acquire_after_a_nested_block_in_a_later_step(valkey):
+async def test_generator_still_holds_its_lock_after_a_nested_block_in_a_later_step(valkey):
     lock = redbolt.asyncio.ReentrantLock(valkey.url, "chat")
 
     async def chunks():
@@ -319,7 +319,7 @@ async def test_generator_waits_for_a_lock_that_it_has_passed_to_a_worker(valkey,
 
 
 @in_loop
-async def test_holding_a_lock_neither_changes_nor_keeps_the_local_variables(valkey):
+async def test_lock_neither_changes_a_generators_locals_nor_keeps_them_alive(valkey):
     lock = redbolt.asyncio.Lock(valkey.url, "chat")
 
     async def chunks():
@@ -352,7 +352,7 @@ async def test_renewal_stops_although_the_exception_of_the_generator_is_kept(val
 
 
 @in_loop
-async def test_guard_keeps_the_users_cancellation_of_a_later_step(valkey, clock):
+async def test_external_cancellation_of_a_later_step_takes_precedence_over_lock_lost(valkey, clock):
     lock = redbolt.asyncio.Lock(valkey.url, "chat", timeout=100)
 
     async def chunks():

@@ -68,7 +68,7 @@ def test_tasks_resume_in_reply_order_and_in_their_own_contexts(valkey):
     assert entered == list(range(10))
 
 
-def test_an_exit_in_a_woken_task_ends_the_run_and_leaves_the_loop_usable(valkey):
+def test_system_exit_in_a_woken_task_propagates_and_leaves_the_loop_usable(valkey):
     async def leave():
         await cycle(valkey)
         raise SystemExit(3)

@@ -60,7 +60,7 @@ def test_who_counts_waiters_and_ls_omits_their_queue(run_cli, valkey: LocalNode,
         contenders.assert_served_in_order(*queue)
 
 
-def test_who_counts_the_first_waiter_behind_another_library(run_cli, valkey: LocalNode) -> None:
+def test_who_counts_the_first_waiter_if_another_library_holds_the_lock(run_cli, valkey: LocalNode) -> None:
     with Contenders("threads", None, [valkey]) as contenders:
         raw(valkey, "SET", "name", UUID)
         waiter = contenders.waiter()
@@ -204,7 +204,7 @@ def test_unlock_releases_tokens_without_a_label(run_cli, valkey: LocalNode, styl
     assert raw(valkey, "EXISTS", "job") == 0
 
 
-def test_unlock_on_a_quorum_leaves_the_data_of_one_server(run_cli, valkeys: LocalNodes) -> None:
+def test_unlock_on_a_quorum_keeps_a_key_that_may_be_application_data(run_cli, valkeys: LocalNodes) -> None:
     raw(valkeys[0], "SET", "job", 5)
     for node in list(valkeys)[1:]:
         raw(node, "SET", "job", UUID, "EX", 600)
@@ -399,7 +399,7 @@ def test_doctor_warns_if_with_statements_are_not_recognised(run_cli, monkeypatch
     assert json.loads(run_cli("doctor", "--json").output)["hints"]
 
 
-def test_the_doctor_names_the_types_that_cannot_be_used(run_cli, valkey):
+def test_doctor_lists_the_classes_that_a_missing_permission_makes_unusable(run_cli, valkey):
     assert "cannot be used" not in run_cli("doctor").output
     assert all(0 < raw(valkey, "TTL", key) < 3600 for key in raw(valkey, "KEYS", "*"))
 

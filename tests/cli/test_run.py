@@ -94,7 +94,7 @@ def test_every_option_allows_one_successful_run_per_period(node: LocalNode) -> N
 
 
 @pytest.mark.slow
-def test_a_job_inside_a_lock_does_not_get_its_fence(node: LocalNode) -> None:
+def test_nested_job_does_not_inherit_the_fence_of_the_outer_run(node: LocalNode) -> None:
     inner = [sys.executable, "-m", "redbolt", "run", "report", "--every", "24h", "--"]
     result = redbolt_run("backup", "--", *inner, "sh", "-c", "echo $REDBOLT_LOCK $REDBOLT_FENCE")
     assert result.stdout == "report\n"

@@ -185,7 +185,7 @@ def test_a_repeated_recount_does_not_undo_a_sale(run_cli, stock, valkey):
         assert client.ttl(record) > 71 * 3600
 
 
-def test_the_id_of_another_call_is_refused(run_cli, stock):
+def test_set_rejects_an_id_that_another_call_has_used(run_cli, stock):
     result = run_cli("set", "chair", "40", "--yes", "--id", "sale")
     assert result.exit_code == 1
     assert "use a new id" in result.output

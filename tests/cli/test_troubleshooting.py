@@ -159,7 +159,7 @@ def test_unlock_deletes_a_semaphore_only_when_all_permits_have_expired(valkey):
         assert raw(valkey, "GET", "name") == b"2"
 
 
-def test_unlock_keeps_a_semaphore_whose_permits_it_may_not_examine(private_server):
+def test_unlock_keeps_a_semaphore_if_the_user_lacks_the_zcount_permission(private_server):
     raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "&*", "+@all", "-zcount")
     url = private_server.url.replace("//", "//clerk:secret@")
     with redbolt.Semaphore(private_server.url, "name", permits=1, node_timeout=LONG_NODE_TIMEOUT):
@@ -265,7 +265,7 @@ def test_a_release_retried_after_a_failover_is_unconfirmed_if_the_key_is_taken(
 
 
 @pytest.mark.optional
-def test_a_release_before_the_commit_leaves_no_loss_in_the_log(valkey, postgresql, caplog):  # noqa: F811
+def test_release_before_the_sql_commit_is_not_logged_as_a_loss(valkey, postgresql, caplog):  # noqa: F811
     with closing(postgresql.connect()) as first, closing(postgresql.connect()) as second:
         with new_lock(valkey.url):
             first.execute("CREATE TABLE uncommitted ()")
@@ -290,7 +290,7 @@ def test_doctor_reports_persistence_as_far_as_permissions_allow(private_server):
 # ---- A job ran twice ----
 
 
-def test_a_job_has_a_last_run_in_each_database(valkey):
+def test_last_run_of_a_job_is_recorded_separately_per_database(valkey):
     for url in valkey.url, f"{valkey.url}/1":
         assert "last run" not in run_step(url, "who NAME")
         run_job(url)
@@ -353,7 +353,7 @@ def test_watch_shows_each_new_waiter(valkey, watch):
     assert re.findall(rf"(\d) {documented('waiting')}", "\n".join(lines)) == ["1", "2"]
 
 
-def test_the_acl_log_shows_a_forbidden_queue(private_server):
+def test_acl_log_shows_denied_access_to_the_queue_key(private_server):
     raw(private_server, "ACL", "SETUSER", "clerk", "on", ">secret", "~name", "&*", "+@all")
     with Contenders("threads", None, [private_server]) as contenders:
         holder = contenders.new().acquire().wait_until_held()

@@ -208,7 +208,7 @@ def test_redis_lock_code_creates_errors_only_through_the_clients_error_classes()
     }
 
 
-def test_an_error_from_another_lock_keeps_its_class(engine_kind: str, valkey: LocalNode) -> None:
+def test_update_does_not_convert_another_locks_error_to_valkeys(engine_kind: str, valkey: LocalNode) -> None:
     other = redbolt.Lock(valkey.url, "other", engine=engine_kind)
     with pytest.raises(LockNotOwned) as caught:
         redbolt.Lock(_Client.from_url(valkey.url), "name", engine=engine_kind).update(

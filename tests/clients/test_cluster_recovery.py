@@ -243,7 +243,7 @@ def server_of(lock, cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", ["locks.test", "gone.test,locks.test"])
 @each_api
-def test_locks_follow_a_seed_to_another_cluster(actors, seeds, dns, two_clusters):
+def test_locks_switch_clusters_when_the_seed_resolves_to_another_cluster(actors, seeds, dns, two_clusters):
     """The old cluster stays up. A disconnect from just one of its servers makes all locks switch."""
     old, new = two_clusters
     dns.records["locks.test"] = old[1]

@@ -44,7 +44,7 @@ def test_first_releases_succeed_behind_twemproxy(engine_kind, lock_class, valkey
 
 
 @pytest.mark.slow
-def test_a_released_hash_has_no_ttl_on_kvrocks(engine_kind, request):
+def test_pttl_reports_a_released_reentrant_lock_as_missing_on_kvrocks(engine_kind, request):
     """PTTL must return -2 after the release, because waiters use it to see that the lock is free."""
     url = request.getfixturevalue("kvrocks")
     with redis.Redis.from_url(url, protocol=2) as client:

@@ -112,7 +112,7 @@ class PrefixingClient(redis.Redis):
         return super().execute_command(*arguments, **options)
 
 
-def test_a_client_that_changes_keys_sends_them_itself(valkey: LocalNode) -> None:
+def test_lock_falls_back_to_a_client_that_prefixes_keys(valkey: LocalNode) -> None:
     with closing(PrefixingClient.from_url(valkey.url)) as client:
         theirs, ours = client.lock("name", timeout=9), client.lock("name", timeout=9, lock_class=Lock)
         assert ours.acquire(blocking=False)
@@ -195,7 +195,7 @@ def test_a_lock_patched_into_redis_py_accepts_a_pipeline(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("spec", [None, redis.Redis], ids=["any", "spec"])
-def test_a_mock_leaves_no_script_behind_for_real_clients(valkey, spec):
+def test_scripts_registered_on_a_mock_client_are_not_reused_for_real_clients(valkey, spec):
     class LockSubclass(Lock):
         pass
 

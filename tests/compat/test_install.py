@@ -130,7 +130,7 @@ def test_install_needs_no_more_permissions_than_redis_py(harness, valkey, reques
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("how", ["method", "command", "before install"])
-def test_a_selected_database_is_used(harness, valkey, how):
+def test_lock_uses_the_database_chosen_with_select(harness, valkey, how):
     client = harness.connect(valkey)
     if how == "before install":
         client = harness.close_later(client.client())

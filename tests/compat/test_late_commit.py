@@ -100,7 +100,7 @@ def test_undo_of_an_earlier_installation_keeps_polling(harness, valkey):
     assert not waiter_listens(harness, valkey)
 
 
-def test_wake_as_text_raises_and_installs_nothing():
+def test_string_for_the_wake_option_raises_type_error_and_installs_nothing():
     acquire = redis.lock.Lock.acquire
     with pytest.raises(TypeError, match="wake must be True or False"):
         install(wake="false")

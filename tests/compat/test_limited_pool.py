@@ -69,7 +69,7 @@ def test_install_adds_at_most_two_connections_to_a_limited_pool(harness, proxy):
     assert 1 <= proxy.open_connections - len(pool._connections) <= 2
 
 
-def test_a_waiter_is_woken_although_the_client_has_sent_its_attempt(harness, valkey, background):
+def test_waiter_is_woken_even_if_its_attempt_fell_back_to_the_client(harness, valkey, background):
     raw(valkey, "SET", "name", "taken")
     client = harness.connect(valkey, max_connections=5)
     lock = harness.redbolt_lock(client, "name", 50, sleep=LONG_SLEEP, thread_local=False)
@@ -128,7 +128,7 @@ def test_lock_falls_back_to_the_client_if_the_server_is_at_maxclients(harness, v
 
 
 @pytest.mark.parametrize("api", ["tasks"])
-def test_tasks_that_retry_together_stay_within_the_limit(harness, proxy, valkey):
+def test_tasks_that_retry_together_stay_within_the_connection_limit(harness, proxy, valkey):
     retry = redis.asyncio.retry.Retry(NoBackoff(), 2)
     pool = redis.asyncio.BlockingConnectionPool.from_url(proxy.url, max_connections=3, retry=retry)
     client = redis.asyncio.Redis(connection_pool=pool)

@@ -122,7 +122,7 @@ def test_waiter_polls_if_the_clock_is_patched(harness, valkey, monkeypatch):
         assert "PTTL" not in str(monitor.seen())
 
 
-def test_a_subclass_with_its_own_key_does_not_spin(harness, valkey):
+def test_waiter_sleeps_between_attempts_if_a_subclass_overrides_do_acquire(harness, valkey):
     tries = []
 
     class CustomKeyLock(harness.lock_class()):

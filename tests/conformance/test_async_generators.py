@@ -23,13 +23,13 @@ def holds_in_streams(scenario):
 
 
 @rule(callers=TASKS)
-def test_a_stream_holds_its_lock_until_its_release(scenario, caplog):
+def test_async_generator_holds_its_lock_until_it_releases(scenario, caplog):
     assert list(holds_in_streams(scenario))
     assert not caplog.records
 
 
 @rule("keys", features={"extend", "renewal"}, callers=TASKS)
-def test_the_lease_of_a_stream_is_renewed_after_its_first_task_has_ended(scenario, clock):
+def test_async_generators_lease_is_renewed_after_its_first_task_has_ended(scenario, clock):
     for hold in holds_in_streams(scenario):
         leases = hold.do(lambda lock: [member.lease for member in members(lock)])
         scenario.servers.wait_for_writes()
@@ -40,7 +40,7 @@ def test_the_lease_of_a_stream_is_renewed_after_its_first_task_has_ended(scenari
 
 
 @rule(features={"re-entry"}, callers=TASKS)
-def test_a_stream_reenters_its_lock_in_a_later_step(scenario):
+def test_async_generator_can_reenter_its_lock_in_a_later_step(scenario):
     for hold in holds_in_streams(scenario):
         other = scenario.lock(scenario.name)
         assert hold.do(lambda _, other=other: other.acquire(blocking=False)), hold
@@ -48,27 +48,27 @@ def test_a_stream_reenters_its_lock_in_a_later_step(scenario):
 
 
 @rule(features={"extend", "renewal"}, callers=TASKS)
-def test_a_stream_extends_its_lease_in_a_later_step(scenario):
+def test_async_generator_can_extend_its_lease_in_a_later_step(scenario):
     for hold in holds_in_streams(scenario):
         assert hold.do(lambda lock: lock.extend(200, replace_ttl=True)), hold
         assert_remaining_time(scenario, hold, 200)
 
 
 @rule(features={"fence"}, callers=TASKS)
-def test_a_stream_reads_its_fence_in_a_later_step(scenario):
+def test_async_generator_can_read_its_fence_in_a_later_step(scenario):
     use_fences(scenario)
     for hold in holds_in_streams(scenario):
         assert all(hold.do(lambda lock: [member.fence for member in members(lock)])), hold
 
 
 @rule(features={"guard"}, callers=TASKS)
-def test_a_stream_watches_for_a_loss_in_a_later_step(scenario):
+def test_async_generator_can_check_for_a_lost_lock_in_a_later_step(scenario):
     for hold in holds_in_streams(scenario):
         assert not hold.do(lambda lock: lock.lost.is_set()), hold
 
 
 @rule("keys", features={"guard"}, callers=TASKS)
-def test_a_guard_cancels_a_later_step_of_its_stream_when_the_lock_is_lost(scenario, clock):
+def test_guard_cancels_a_later_step_of_an_async_generator_when_the_lock_is_lost(scenario, clock):
     hold = scenario.enter(GUARDED_STREAM, True)
     lose_all_locks(scenario, clock)
     assert isinstance(hold.ended.result(TIMEOUT), LockLost)

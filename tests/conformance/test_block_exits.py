@@ -94,7 +94,7 @@ class FramelessBlock:
 
 
 @rule(applies_to=is_shared, callers=["tasks"])
-def test_compiled_tasks_end_their_own_blocks(scenario):
+def test_compiled_tasks_that_share_a_frame_each_release_their_own_lease(scenario):
     """On uvloop, all compiled tasks share their nearest Python frame: the one that runs the loop."""
 
     async def run_both_blocks(order):
@@ -148,7 +148,7 @@ def test_destroyed_compiled_task_does_not_release_another_holders_block(scenario
 
 
 @rule(applies_to=is_shared, callers=["threads"])
-def test_threads_that_share_a_frame_end_their_own_blocks(scenario):
+def test_threads_that_share_a_frame_each_release_their_own_lease(scenario):
     def shared_frame():
         step = yield
         while True:

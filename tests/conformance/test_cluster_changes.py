@@ -173,7 +173,7 @@ def check_rules(scenario, first, is_over):
 
 
 @pytest.mark.parametrize("change", [reshard, failover, removal])
-def test_the_rules_hold_while_a_cluster_changes(engine_kind, change, cluster, monkeypatch):
+def test_conformance_rules_hold_during_cluster_topology_changes(engine_kind, change, cluster, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     # Use a long node timeout: a timed-out attempt may leave its key behind, since a migrating slot refuses
     # the undo.

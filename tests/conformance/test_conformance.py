@@ -147,7 +147,7 @@ def test_keys_expire_except_for_the_documented_ones(scenario):
 
 
 @rule("flat memory")
-def test_memory_does_not_grow_with_names(scenario, monkeypatch):
+def test_memory_does_not_grow_with_the_number_of_lock_names(scenario, monkeypatch):
     """A leak adds at least one object per name, whereas a bounded cache levels off."""
     names, batches = 10, 40
     monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.001)

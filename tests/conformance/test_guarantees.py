@@ -74,7 +74,7 @@ def named_tests_of_the_gate():
 
 @pytest.mark.gate
 @pytest.mark.slow
-def test_each_statement_has_a_test_in_the_gate():
+def test_each_guarantee_has_a_test_that_runs_in_ci():
     in_gate = named_tests_of_the_gate()
     assert [first_words for first_words, tests in CHECKED_BY.items() if in_gate.isdisjoint(tests)] == []
 
@@ -101,7 +101,7 @@ def test_the_replica_timeout_is_added_to_the_node_timeout(engine_kind, valkey):
 
 
 @pytest.mark.timing
-def test_a_multi_lock_waits_for_the_server_of_each_member(engine_kind, valkeys):
+def test_multi_lock_release_waits_one_node_timeout_per_unresponsive_server(engine_kind, valkeys):
     nodes, node_timeout = list(valkeys)[:2], 0.3 * SLACK
     lock = redbolt.MultiLock(
         *[redbolt.Lock(node.url, "name", engine=engine_kind, node_timeout=node_timeout) for node in nodes]

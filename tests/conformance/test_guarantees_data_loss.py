@@ -43,7 +43,7 @@ def test_a_restart_oversells_unless_each_write_is_on_disk(own_node, is_durable):
         assert stock.take({"chair": 1}, id="second") == {"chair": 0}
 
 
-def test_a_restart_grants_the_limit_again_unless_each_write_is_on_disk(own_node, is_durable):
+def test_restart_lets_callers_exceed_a_rate_limit_unless_each_write_is_on_disk(own_node, is_durable):
     limiter = redbolt.RateLimiter(own_node.url, "sms", "5/h", blocking=False, node_timeout=30)
     assert limiter.acquire(2)
     if not is_durable:

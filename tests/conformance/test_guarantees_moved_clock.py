@@ -18,7 +18,7 @@ LEASE = 10 * NODE_TIMEOUT
 WAIT_TIMEOUT = 60  # real seconds to wait for an event, far less than the node timeout
 
 
-def test_held_and_left_end_with_the_lease_without_a_request(make, clock):
+def test_held_and_left_reflect_lease_expiry_without_contacting_the_server(make, clock):
     with ScriptedNode(answer=by_command(SET=OK)) as node:
         lock = make(node.url, timeout=LEASE, node_timeout=NODE_TIMEOUT)
         assert lock.acquire()
@@ -87,7 +87,7 @@ def test_release_without_a_quorum_of_replies_is_unconfirmed_after_the_node_timeo
             call.result(WAIT_TIMEOUT)
 
 
-def test_a_release_counts_the_servers_that_never_had_the_token(make, valkeys):
+def test_servers_that_never_had_the_token_count_toward_the_release_quorum(make, valkeys):
     """Only two of five servers delete the token, so the quorum also needs the servers that refused the
     acquire.
     """

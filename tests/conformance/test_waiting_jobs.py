@@ -72,7 +72,7 @@ def test_a_waiting_call_runs_the_job_after_a_failure(call, background):
 
 
 @rule("direct", is_plain)
-def test_a_waiting_call_is_skipped_after_a_success(call, background):
+def test_waiting_call_is_skipped_if_the_running_job_succeeds(call, background):
     first = FirstRun(call, background, every="24h")
     second = background.submit(call, lambda: "ran", every="24h", blocking_timeout="1h")
     assert not wait([second], GRACE).done

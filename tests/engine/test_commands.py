@@ -547,7 +547,7 @@ def test_a_command_without_an_undo_leaves_no_pending_undo(engine_of, invocation:
 @pytest.mark.parametrize(
     "invocation", [invocation for invocation in CALLS if invocation.program.writes], ids=str
 )
-def test_an_unanswered_write_is_pending(engine_of, invocation: CommandCall) -> None:
+def test_token_is_pending_until_its_write_and_undo_are_answered(engine_of, invocation: CommandCall) -> None:
     """The token is pending until the node has answered both the write and the undo that followed it."""
     with ScriptedNode(
         answer=by_command(**{redis_command_name(invocation.program): None, "EVAL": None, "EXISTS": None})
@@ -590,7 +590,7 @@ def test_command_that_writes_no_token_is_never_pending(engine_of, invocation: Co
 # ---- posted commands, which no caller waits for ----
 
 
-def test_posted_commands_are_sent_even_if_no_request_follows(engine_of) -> None:
+def test_fire_and_forget_commands_are_sent_even_if_no_request_follows(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n", EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)

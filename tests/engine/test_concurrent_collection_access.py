@@ -117,7 +117,7 @@ def test_watchdog_queues_can_be_searched_while_another_thread_appends(pool, name
     assert read_while_changing(change, lambda: pool.maintenance.has_queued_write(b"other")) == {True}
 
 
-def test_pending_replies_are_searched_while_their_owner_sends(conn):
+def test_pending_replies_can_be_searched_while_another_thread_changes_them(conn):
     def search():
         return (
             conn.has_pending_write(b"token")
@@ -130,7 +130,7 @@ def test_pending_replies_are_searched_while_their_owner_sends(conn):
     }
 
 
-def test_an_outbox_is_searched_while_commands_are_queued():
+def test_outbox_can_be_searched_while_another_thread_queues_commands():
     conn_set = ConnectionSet(1, None, now_ns())
     change = fill_and_make_mutator(conn_set.outbox, (0, REQUEST))
     assert read_while_changing(change, lambda: conn_set.has_pending_write(0, b"token")) == {False}
@@ -148,7 +148,7 @@ def test_pending_undos_stay_within_the_limit_when_two_threads_add_them(pool, mon
     assert 0 < len(node.pending_undos) <= 8
 
 
-def test_wrong_server_flags_its_other_connections_while_another_thread_connects(pool, conn):
+def test_sibling_connections_are_marked_for_a_health_check_during_a_concurrent_connect(pool, conn):
     class SiblingConnection:
         node = conn.node
         needs_health_check = False

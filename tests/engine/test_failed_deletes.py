@@ -254,7 +254,7 @@ class DeleteErrorProxy(ErrorProxy):
 
 
 @pytest.mark.every_case
-def test_a_node_has_no_vote_on_a_token_until_its_failed_delete_is_done(engine_of, valkey) -> None:
+def test_requests_for_a_token_fail_on_a_node_until_its_retried_delete_succeeds(engine_of, valkey) -> None:
     with DeleteErrorProxy(valkey) as error_proxy:
         engine = engine_of(error_proxy.url)
         error_proxy.error = LOADING

@@ -331,7 +331,7 @@ HOSTILE_PUSHES = {
 
 
 @pytest.mark.parametrize("data", HOSTILE_PUSHES.values(), ids=HOSTILE_PUSHES)
-def test_a_hostile_push_ends_the_connection(make_tracker, data: bytes) -> None:
+def test_invalid_push_closes_the_connection_and_reports_tracking_lost(make_tracker, data: bytes) -> None:
     script = [expect("PTTL"), send(b":-2\r\n"), send(data, may_fail=True), ignore_rest()]
     with ScriptedNode(script, answer=by_command(PTTL=b":3\r\n"), background=handshake) as node:
         engine, tracker = make_tracker(node.url)

@@ -57,7 +57,7 @@ def packets(peer: Peer) -> int:
 
 
 @on_linux
-def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None:
+def test_fire_and_forget_command_shares_a_packet_with_the_next_command(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -75,7 +75,7 @@ def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None
 
 
 @pytest.mark.timing
-def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
+def test_fire_and_forget_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -93,7 +93,7 @@ def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -
             assert len(node.peers) == 1
 
 
-def test_posted_command_is_dropped_if_there_is_no_connection(engine_of) -> None:
+def test_fire_and_forget_command_is_dropped_if_there_is_no_connection(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         post(engine)
@@ -106,7 +106,7 @@ def test_posted_command_is_dropped_if_there_is_no_connection(engine_of) -> None:
         assert set(received_commands(node)) <= {"SET", "DEL"}
 
 
-def test_post_rejects_a_key_that_is_too_long(engine_of) -> None:
+def test_fire_and_forget_command_rejects_a_key_that_is_too_long(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -123,7 +123,7 @@ REPLIES = [b":1\r\n", b":0\r\n", error("LOADING server is loading"), error("NOPE
 
 @pytest.mark.parametrize("post_reply", REPLIES, ids=repr)
 @pytest.mark.parametrize(("vote", "answer"), [(YES, OK), (NO, NIL), (FAULT, error("OOM no room"))])
-def test_reply_to_a_posted_command_is_not_counted_as_a_vote(
+def test_reply_to_a_fire_and_forget_command_is_not_counted_as_a_vote(
     engine_of, post_reply: bytes, vote: int, answer: bytes
 ) -> None:
     held_back: list[Argv] = []
@@ -167,7 +167,7 @@ def _attempt_expecting_grant(engine: Engine):
     return votes
 
 
-def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
+def test_fire_and_forget_receipt_delete_makes_no_token_pending(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK, DEL=None)) as node:
         engine = engine_of(node.url)
         attempt(engine)
@@ -182,7 +182,7 @@ def test_posted_receipt_delete_makes_no_token_pending(engine_of) -> None:
 
 
 @pytest.mark.parametrize("end", [hang_up, reset])
-def test_posted_command_is_not_resent_after_a_disconnect(engine_of, end) -> None:
+def test_fire_and_forget_command_is_not_resent_after_a_disconnect(engine_of, end) -> None:
     proceed = threading.Event()
     script: list[Step] = [expect("SET"), send(OK), wait(proceed), end()]
     with ScriptedNode(script, answer=by_command(SET=OK)) as node:
@@ -197,7 +197,7 @@ def test_posted_command_is_not_resent_after_a_disconnect(engine_of, end) -> None
         ] == []
 
 
-def test_engine_reconnects_after_a_reset_with_a_posted_command_unanswered(engine_of) -> None:
+def test_engine_reconnects_after_a_reset_with_a_fire_and_forget_command_unanswered(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), reset()]
     with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -212,7 +212,7 @@ def test_engine_reconnects_after_a_reset_with_a_posted_command_unanswered(engine
 
 @pytest.mark.timing
 @pytest.mark.slow
-def test_connection_that_never_answers_a_posted_command_is_replaced(engine_of) -> None:
+def test_connection_that_never_answers_a_fire_and_forget_command_is_replaced(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("DEL"), ignore_rest()]
     with ScriptedNode(script, answer=by_command(SET=OK)) as node:
         engine = engine_of(node.url)
@@ -226,7 +226,7 @@ def test_connection_that_never_answers_a_posted_command_is_replaced(engine_of) -
         assert [command for command in node.received("DEL") if command.connection] == []
 
 
-def test_posted_commands_do_not_pile_up_for_a_paused_server(engine_of, valkey) -> None:
+def test_fire_and_forget_commands_do_not_pile_up_for_a_paused_server(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     attempt(engine)
     raw(valkey, "CONFIG", "RESETSTAT")
@@ -239,7 +239,7 @@ def test_posted_commands_do_not_pile_up_for_a_paused_server(engine_of, valkey) -
     assert ran < 20
 
 
-def test_posts_from_many_threads_disturb_no_request_and_are_not_duplicated(engine_of) -> None:
+def test_concurrent_fire_and_forget_commands_disturb_no_request_and_are_not_duplicated(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK, DELIFEQ=b":1\r\n", DEL=b":1\r\n")) as node:
         engine = engine_of(node.url)
 
@@ -259,7 +259,7 @@ def test_posts_from_many_threads_disturb_no_request_and_are_not_duplicated(engin
         assert 0 < len(posted) <= 200
 
 
-def test_delay_before_a_posted_command_is_sent_does_not_time_out_the_node(engine_of, clock) -> None:
+def test_send_delay_of_a_fire_and_forget_command_does_not_time_out_the_node(engine_of, clock) -> None:
     """The posted command is still unanswered when the next command follows."""
     with ScriptedNode(answer=by_command(SET=OK)) as node, FaultProxy(node) as proxy:
         engine = engine_of(proxy.url)
@@ -273,7 +273,7 @@ def test_delay_before_a_posted_command_is_sent_does_not_time_out_the_node(engine
 # ---- posted writes ----
 
 
-def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
+def test_fire_and_forget_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
     """A delayed write could reach the server after its token's release, and recreate the key."""
     clock(3600)
     engine = engine_of(valkey.url)
@@ -295,7 +295,7 @@ def withholding_the_write(answer):
     return withhold
 
 
-def test_a_delete_follows_a_posted_write(engine_of) -> None:
+def test_delete_uses_the_connection_of_an_unanswered_fire_and_forget_write(engine_of) -> None:
     with ScriptedNode(
         answer=withholding_the_write(by_command(SET=OK, DELIFEQ=b":1\r\n", EVAL=b":1\r\n"))
     ) as node:
@@ -311,7 +311,7 @@ def test_a_delete_follows_a_posted_write(engine_of) -> None:
         eventually(lambda: not engine.pending(TOKEN))
 
 
-def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
+def test_delete_uses_the_connection_of_a_fire_and_forget_write_even_if_another_is_idle(engine_of) -> None:
     """The delete uses the posted write's connection, although another idle connection is next in the pool."""
     held_back = threading.Event()
 
@@ -340,7 +340,7 @@ def test_a_delete_follows_a_posted_write_of_another_thread(engine_of) -> None:
         eventually(lambda: not engine.pending(TOKEN))
 
 
-def test_posted_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) -> None:
+def test_fire_and_forget_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) -> None:
     """The earlier write is unanswered, on a connection that another thread uses."""
     proceed = threading.Event()
     script = [expect("SET"), wait(proceed), send(OK), expect("SET"), send(NIL), serve(by_command())]
@@ -357,7 +357,7 @@ def test_posted_write_is_queued_behind_an_earlier_write_of_its_token(engine_of) 
         engine.close()
 
 
-def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
+def test_fire_and_forget_write_is_sent_only_to_nodes_in_the_mask(engine_of) -> None:
     with ExitStack() as stack:
         nodes = [stack.enter_context(ScriptedNode(answer=by_command(SET=OK))) for _ in range(3)]
         engine = engine_of(*[node.url for node in nodes])
@@ -372,7 +372,7 @@ def test_a_posted_write_goes_only_to_the_nodes_of_the_mask(engine_of) -> None:
 
 
 @pytest.mark.slow
-def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(engine_of) -> None:
+def test_unanswered_fire_and_forget_write_is_undone_on_the_next_connection(engine_of) -> None:
     script = [expect("SET"), send(OK), expect("SET"), hang_up()]
     with ScriptedNode(script, answer=by_command(SET=OK, EVAL=b":1\r\n")) as node:
         engine = engine_of(node.url)
@@ -386,7 +386,7 @@ def test_a_posted_write_that_was_not_answered_is_undone_on_the_next_connection(e
 
 
 @pytest.mark.timing
-def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: LocalNode) -> None:
+def test_fire_and_forget_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: LocalNode) -> None:
     engine = engine_of(valkey.url)
     attempt(engine, b"first", b"first")
     valkey.pause()
@@ -401,7 +401,7 @@ def test_a_posted_write_is_not_sent_to_an_unresponsive_node(engine_of, valkey: L
 
 
 @pytest.mark.parametrize("engine_kind", ["pure"])
-def test_delayed_post_sent_with_an_undo_does_not_time_out_the_node(engine_of, valkey, clock) -> None:
+def test_late_fire_and_forget_command_sent_with_an_undo_causes_no_timeout(engine_of, valkey, clock) -> None:
     with FaultProxy(valkey) as proxy:
         engine = engine_of(proxy.url)
         attempt(engine)

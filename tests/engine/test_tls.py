@@ -456,7 +456,7 @@ def test_interrupted_acquires_over_tls_leave_no_keys(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["while_holding", "then_take_over"])
-def test_a_forked_child_leaves_the_streams_of_its_parent_open(
+def test_forked_child_does_not_close_its_parents_tls_connections(
     engine_kind: str, front: TlsProxy, valkey: LocalNode, scenario: str
 ) -> None:
     """The child does not end the TLS streams of its parent, which the parent still uses."""

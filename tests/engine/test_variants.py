@@ -229,7 +229,7 @@ def test_script_is_first_sent_with_eval_on_each_connection(engine_of) -> None:
 @pytest.mark.parametrize(
     "error_text", ["NOPERM no right to 'eval'", "ERR ACL failure in script: no right to 'del'"]
 )
-def test_a_user_who_may_not_run_the_script_can_release(engine_of, error_text) -> None:
+def test_release_falls_back_to_delifeq_if_eval_is_denied(engine_of, error_text) -> None:
     denied = error(error_text)
     with ScriptedNode(answer=by_command(EVAL=denied, DELIFEQ=b":1\r\n")) as node:
         engine = engine_of(node.url)
@@ -269,7 +269,7 @@ def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -
 @pytest.mark.parametrize(
     ("command", "args"), [(RELEASE, (TOKEN,)), (EXTEND, (TOKEN, b"9000"))], ids=["drop", "extend"]
 )
-def test_a_late_node_falls_back_at_once_after_the_request_has_ended(
+def test_error_reply_after_the_quorum_triggers_an_immediate_variant_fallback(
     engine_of, command: Command, args: tuple[bytes, ...]
 ) -> None:
     """The quorum is reached before one node replies that it does not know the command."""

@@ -64,7 +64,7 @@ def finish(valkey, *orders, deliveries=1):
     return raw(valkey, "LLEN", "runs")
 
 
-def test_a_failed_delay_frees_the_lock_and_a_failed_run_is_retried(valkey, worker):
+def test_failed_enqueue_frees_the_lock_and_a_failed_run_is_retried(valkey, worker):
     worker.run(FAILED_DELAY + CONCURRENT_ENQUEUES)
     with worker:
         assert finish(valkey, "fail", "end") == 2
@@ -91,7 +91,7 @@ def test_the_task_of_a_killed_process_runs_when_its_lease_has_ended(valkey, work
 
 @pytest.mark.parametrize("command", ["EXISTS", "SET"])
 @pytest.mark.parametrize("error", ["ConnectionError", "TimeoutError", "ReadOnlyError"])
-def test_an_error_of_the_recipes_own_client_is_retried(valkey, tmp_path, command, error):
+def test_task_is_retried_after_an_error_from_the_recipes_redis_client(valkey, tmp_path, command, error):
     worker = recipe_worker(valkey, tmp_path, FAILS_ONCE.format(command=command, error=error))
     worker.run(CONCURRENT_ENQUEUES)
     runs = 1 if command == "EXISTS" else 2  # work that was not recorded is repeated

@@ -124,7 +124,7 @@ def test_pytz_fixed_offset_is_not_treated_as_utc():
         ("Fri 2027-01-08 02:00", "Thu 2027-01-07 02:00"),
     ],
 )
-def test_a_call_far_from_each_scheduled_time_is_logged(caplog, called, latest):
+def test_off_schedule_call_logs_a_warning(caplog, called, latest):
     Cron("0 2 * * 0-4", "Asia/Shanghai", 0).warn_if_off_schedule("report", epoch_ms(f"{called[4:]}+08"))
     both = f"called at {called}, but its latest scheduled time was {latest}"
     assert [both in message for message in caplog.messages] == ([True] if latest else [])
@@ -233,7 +233,7 @@ def test_cron_job_shares_lock_and_record_with_an_old_release(valkey):
         ({"cron": "@daily", "tz": 8}, "tzinfo"),
     ],
 )
-def test_a_wrong_schedule_fails_before_a_server_is_needed(arguments, message):
+def test_invalid_schedule_raises_before_connecting(arguments, message):
     with pytest.raises((ValueError, TypeError), match=message):
         redbolt.once(lambda: 1 / 0, "report", **arguments)
 

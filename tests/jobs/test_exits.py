@@ -66,7 +66,7 @@ def test_exit_from_a_signal_handler_does_not_mark_the_job_done(exit_job, valkey,
     assert not is_done(valkey.url)
 
 
-def test_a_job_may_exit_through_the_function_that_also_handles_signals(exit_job, valkey):
+def test_exit_from_a_direct_call_of_the_signal_handler_marks_the_job_done(exit_job, valkey):
     exit_job(stop, stop)
     assert is_done(valkey.url)
 

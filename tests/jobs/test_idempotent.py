@@ -106,7 +106,7 @@ def test_record_in_an_unknown_format_raises_result_unavailable(make_idempotent, 
         make_idempotent()()
 
 
-def test_after_an_exception_the_next_caller_runs(make_idempotent):
+def test_next_caller_runs_the_function_if_the_first_call_raised(make_idempotent):
     with pytest.raises(ZeroDivisionError):
         make_idempotent(lambda _: 1 / 0)()
     assert make_idempotent(blocking=False)() == 1
@@ -288,7 +288,7 @@ def test_concurrent_processes_threads_and_tasks_share_one_run(engine_kind, valke
 
 
 @pytest.mark.slow
-def test_after_a_killed_process_the_next_caller_runs(make_idempotent, valkey):
+def test_next_caller_runs_the_function_if_the_first_process_was_killed(make_idempotent, valkey):
     code = f"import os, redbolt; redbolt.idempotent({valkey.url!r}, 'pay:17')(os.kill)(os.getpid(), 9)"
     assert subprocess.run([sys.executable, "-c", code]).returncode == -9
     assert raw(valkey, "PEXPIRE", "pay:17", 100)  # expire the killed process's lock early

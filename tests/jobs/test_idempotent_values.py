@@ -136,7 +136,7 @@ def test_enum_or_bytes_in_a_name_warns_once_and_is_formatted_unchanged(caplog):
             assert len(caplog.records) == warnings
 
 
-def test_two_functions_with_one_template_warn(valkeys, caplog):
+def test_two_functions_with_the_same_name_template_log_one_warning(valkeys, caplog):
     def charge(order_id): ...
     async def ship(order): ...
 
@@ -194,7 +194,7 @@ def test_stored_record_cannot_instantiate_an_arbitrary_class(make_idempotent, va
         make_idempotent()(2)
 
 
-def test_an_error_does_not_carry_the_result_of_an_inner_function(decorator):
+def test_result_unavailable_does_not_expose_the_result_of_a_nested_call(decorator):
     inner = decorator(name="inner")(object)
     with pytest.raises(ResultUnavailable) as caught:
         decorator(name="outer")(lambda: inner())()

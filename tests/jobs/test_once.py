@@ -218,7 +218,7 @@ def test_job_runs_if_the_server_clock_is_set_back(decorate_job, engine_kind: str
     assert job() is None
 
 
-def test_the_clock_of_a_host_does_not_matter(
+def test_job_does_not_run_again_if_the_client_clock_jumps_ahead(
     decorate_job, engine_kind: str, valkey: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = RunCounter(valkey)

@@ -152,7 +152,7 @@ def test_step_down_pause_exceeds_the_polling_interval(election, options, pause):
 
 
 @pytest.mark.slow
-def test_wait_reports_a_wrong_password_until_it_is_right(election, module, valkey, monkeypatch):
+def test_wait_raises_setup_error_until_the_credentials_are_accepted(election, module, valkey, monkeypatch):
     monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
     user = uuid.uuid4().hex
 

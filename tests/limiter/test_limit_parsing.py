@@ -56,7 +56,7 @@ def test_float_count_is_refused_even_after_an_equal_int_was_parsed():
         parse_limits(((1.0, 1), (2, timedelta(minutes=1))))
 
 
-def test_a_name_that_is_a_limit_is_refused():
+def test_limit_string_passed_as_the_name_raises_value_error():
     for name in ("10/s", " 5/10s", "10k/day", "10req/s", "500 Per Minute", "2 million calls/day", "9/month"):
         with pytest.raises(ValueError, match="the name comes first"):
             pytest.fail(f"{name!r} is accepted: {check_name(name)}")

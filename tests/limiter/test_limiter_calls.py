@@ -22,7 +22,7 @@ def new_limiter(actors, valkey):
 
 
 @each_api
-def test_a_grant_and_a_refusal_have_headers(new_limiter):
+def test_admission_and_rate_limited_error_provide_http_rate_limit_headers(new_limiter):
     limiter = new_limiter("9/day", "2/h")
     admission = limiter.acquire()
     assert admission == Admission()

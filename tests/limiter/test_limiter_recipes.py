@@ -103,7 +103,7 @@ def test_workers_share_both_quotas_of_the_provider(batch, valkey, words, prompts
 
 
 @pytest.mark.parametrize(("words", "served"), [(1, 20), (450, 6)], ids=["requests", "tokens"])
-def test_the_provider_enforces_each_quota(batch, monkeypatch, words, served):
+def test_simulated_api_provider_refuses_calls_over_each_quota(batch, monkeypatch, words, served):
     monkeypatch.setitem(batch.tokens_of.__globals__, "PERIOD", 600)
     provider = batch.Provider()
 

@@ -147,7 +147,7 @@ def test_limiter_decorates_sync_and_async_functions(valkey):
 
 
 @each_api
-def test_a_lost_reply_wastes_a_booking_at_most(new_limiter, valkey):
+def test_lost_reply_wastes_at_most_one_booking(new_limiter, valkey):
     with FaultProxy(valkey) as proxy:
         limiter = new_limiter("4/h", url=proxy.url, blocking=False)
         assert limiter.acquire()

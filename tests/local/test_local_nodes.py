@@ -252,7 +252,7 @@ def test_config_must_be_a_sequence_of_arguments_not_a_string() -> None:
         LocalNodes(config="--maxmemory 7mb")
 
 
-def test_password_is_needed_and_in_the_urls(engine_kind: str) -> None:
+def test_password_option_enables_auth_and_is_included_in_the_urls(engine_kind: str) -> None:
     with LocalNodes(server=engine_kind, password="p@ss/w:rd") as nodes:
         assert nodes[0].password == "p@ss/w:rd"
         assert raw(nodes[0].url, "PING")

@@ -137,7 +137,7 @@ def run(code):
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
 
-def test_module_for_tasks_is_available_after_import_redbolt():
+def test_redbolt_asyncio_for_tasks_needs_no_separate_import():
     assert run("import redbolt; print(redbolt.asyncio.Lock.__module__)").stdout == "redbolt.asyncio.lock\n"
 
 
@@ -166,6 +166,6 @@ def sell():
         ("TestCase.databases = ['default']; TestCase._enter_atomics(); sell()", 0),
     ],
 )
-def test_a_lock_inside_a_transaction_of_django_warns_once(valkey, engine_kind, code, warnings):
+def test_lock_inside_a_django_transaction_warns_once(valkey, engine_kind, code, warnings):
     logged = run(DJANGO_PROGRAM.format(url=valkey.url, engine=engine_kind, code=code)).stderr
     assert logged.count("open the transaction inside the lock") == len(logged.splitlines()) == warnings

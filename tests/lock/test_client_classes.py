@@ -20,7 +20,7 @@ VALKEY_ERRORS = valkey.exceptions
 Valkey, AsyncValkey = valkey.Valkey, valkey.asyncio.Valkey
 
 
-def test_a_valkey_client_gets_errors_of_its_library(engine_kind: str, valkey: LocalNode) -> None:
+def test_locks_on_a_valkey_client_raise_valkey_py_exceptions(engine_kind: str, valkey: LocalNode) -> None:
     client = Valkey.from_url(valkey.url)
     for make in (
         redbolt.Lock,
@@ -35,7 +35,7 @@ def test_a_valkey_client_gets_errors_of_its_library(engine_kind: str, valkey: Lo
 
 
 @async_test
-async def test_a_valkey_client_gets_errors_of_its_library_for_tasks(
+async def test_locks_on_a_valkey_client_raise_valkey_py_exceptions_in_tasks(
     engine_kind: str, valkey: LocalNode
 ) -> None:
     client = AsyncValkey.from_url(valkey.url)

@@ -149,7 +149,7 @@ def test_concurrent_greenlet_extensions_all_add_their_time(valkey):
 
 
 @pytest.mark.parametrize("has_waiter", [False, True])
-def test_a_release_among_extensions_succeeds_and_reports_no_loss(make, urls, has_waiter):
+def test_release_during_concurrent_extensions_succeeds_and_reports_no_loss(make, urls, has_waiter):
     lock, other = make(urls), make(urls)
 
     def keep_extending():
@@ -373,7 +373,7 @@ def test_a_task_that_cannot_continue_does_not_block_the_next_extension(valkey, e
     gc.collect()
 
 
-def test_an_extension_that_hangs_is_skipped_after_its_timeouts(valkey, engine_kind, clock, monkeypatch):
+def test_hung_extension_blocks_the_next_only_until_it_times_out(valkey, engine_kind, clock, monkeypatch):
     async def main():
         async with shared_lock(valkey.url, engine_kind, redbolt.asyncio, timeout=100 * TIMEOUT) as lock:
             with monkeypatch.context() as patch:

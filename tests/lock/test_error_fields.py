@@ -47,7 +47,7 @@ def test_error_classes_define_defaults_only_as_descriptors():
     assert not [name for name, value in members if name[0] != "_" and not hasattr(value, "__get__")]
 
 
-def test_a_subclass_that_skips_the_constructor_has_the_defaults():
+def test_error_subclass_that_does_not_call_super_init_gets_default_field_values():
     class WithoutBaseInit(redbolt.RateLimited):
         def __init__(self):
             self.retry_after = 3.0

@@ -109,7 +109,7 @@ def test_copied_error_keeps_its_notes_and_redis_py_attributes() -> None:
         ("a\r\nb\u2028", r"'a\r\nb\u2028'"),
     ],
 )
-def test_a_message_names_the_lock_as_it_was_typed(
+def test_error_messages_show_the_lock_name_as_the_caller_passed_it(
     engine_kind: str, valkey: LocalNode, name: str | bytes, shown: str
 ) -> None:
     lock = Lock(valkey.url, name, engine=engine_kind, blocking=False)

@@ -95,7 +95,7 @@ def test_warning_for_a_dropped_lock_names_the_acquire_call_site(valkey, caplog, 
 
 
 @pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.ReentrantLock])
-def test_a_thread_that_ends_with_a_lock_is_reported_once(valkey, caplog, kind):
+def test_thread_that_exits_while_holding_a_lock_logs_one_warning(valkey, caplog, kind):
     lock = kind(valkey.url, "job")
     in_thread(lambda: lock.acquire())
     eventually(lambda: caplog.messages)
@@ -106,7 +106,7 @@ def test_a_thread_that_ends_with_a_lock_is_reported_once(valkey, caplog, kind):
     assert "test_holder_lifetime.py:" in message
 
 
-def test_a_task_that_ends_with_a_lock_is_reported(valkey, caplog):
+def test_task_that_ends_while_holding_a_lock_logs_a_warning(valkey, caplog):
     async def take():
         await lock.acquire()
 

@@ -72,9 +72,7 @@ def use_lock(request, actors, monkeypatch, caplog):
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.parametrize("credentials", [":hunter2@", "", "reader:hunter2@"])
-def test_a_setup_fault_that_arrives_after_the_quorum_warns_once(
-    valkeys, password_server, use_lock, credentials
-):
+def test_auth_error_that_arrives_after_the_quorum_warns_once(valkeys, password_server, use_lock, credentials):
     with FaultProxy(password_server) as proxy:
         proxy.delay(down=0.02)
         urls = [*urls_of(valkeys)[:2], f"redis://{credentials}127.0.0.1:{proxy.port}"]

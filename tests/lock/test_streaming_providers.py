@@ -87,7 +87,7 @@ def test_sync_lock_warns_if_first_to_use_an_asyncio_clients_provider(client, pro
     assert ["await client.ping() first" in message for message in caplog.messages] == [True]
 
 
-def test_later_connections_do_not_need_the_loop(client, provider, valkey):
+def test_later_connections_get_credentials_without_the_event_loop(client, provider, valkey):
     async def main():
         await check_renewal_loop(redbolt.asyncio.Lock(client, "name"), provider)
         with redbolt.Lock(redbolt.Node.from_client(client), "name", blocking_timeout=5):  # blocks the loop

@@ -121,7 +121,7 @@ def locks_of(api, url, **options):
     yield with_own_attributes(api.MultiLock, [with_own_attributes(api.Lock, url, n, **options) for n in "ab"])
 
 
-def test_a_subclass_for_threads_keeps_its_attributes(engine_kind, valkey):
+def test_sync_lock_does_not_overwrite_subclass_attributes(engine_kind, valkey):
     with redis.Redis.from_url(valkey.url) as client, ThreadPoolExecutor(1) as contender:
         compat = with_own_attributes(redbolt.compat.redis_py.Lock, client, "compat", timeout=30)
         for lock in (*locks_of(redbolt, valkey.url, engine=engine_kind), compat):
@@ -130,7 +130,7 @@ def test_a_subclass_for_threads_keeps_its_attributes(engine_kind, valkey):
             assert_unchanged(lock)
 
 
-def test_a_subclass_for_tasks_keeps_its_attributes(engine_kind, valkey):
+def test_lock_for_tasks_does_not_overwrite_subclass_attributes(engine_kind, valkey):
     async def use():
         for lock in locks_of(redbolt.asyncio, valkey.url, engine=engine_kind):
             async with lock:

@@ -532,7 +532,7 @@ def test_concurrent_first_stats_calls_count_each_event_once(
     assert redbolt.stats().acquired == 1
 
 
-def test_names_form_a_limited_number_of_groups() -> None:
+def test_lock_names_are_grouped_by_pattern_into_a_bounded_number_of_groups() -> None:
     for name, group in {
         "order:17": "order:*", "lock:order:17:pay": "lock:order:*:pay", "report": "report",
         "report:2026-12-21": "report:*", "user:5f3e9a": "user:*", "": "", "größe:1": "größe:*",
@@ -545,7 +545,7 @@ def test_names_form_a_limited_number_of_groups() -> None:
     assert stats.groups["..."].acquired == 800
 
 
-def test_a_histogram_gives_the_bucket_of_a_quantile() -> None:
+def test_histogram_quantile_returns_the_upper_bound_of_its_bucket() -> None:
     times = Histogram()
     for seconds in (0.00005, 0.0003, 0.0003, 7, 1000):
         times.add(seconds)

@@ -213,7 +213,7 @@ def test_cancelled_limiter_call_is_reported_as_interrupted(valkey, calls, lock_e
     assert lock_events == []
 
 
-def test_an_observer_may_use_the_stock_and_may_fail(valkey, calls, caplog):
+def test_observers_own_stock_calls_are_not_reported_and_its_exception_is_logged(valkey, calls, caplog):
     monitoring.observe_calls(lambda call: 1 / call.source.available("lamp"))
 
     assert redbolt.Stock(valkey.url, node_timeout=5).add({"chair": 1}) == {"chair": 1}

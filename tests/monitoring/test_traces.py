@@ -117,7 +117,7 @@ def test_cancelled_wait_is_traced_and_names_true_adds_the_lock_name(valkey, engi
 
 
 @each_api
-def test_each_call_of_a_stock_and_a_limiter_is_a_span(traces, actors, valkey):
+def test_each_stock_or_limiter_call_creates_a_span(traces, actors, valkey):
     stock = actors.classes.Stock(valkey.url, engine=actors.engine_kind)
     with pytest.raises(redbolt.OutOfStock):
         stock.take({"chair": 1})

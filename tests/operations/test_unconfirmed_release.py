@@ -89,7 +89,7 @@ def test_acquire_is_not_refused_by_a_pending_release_of_the_same_process(actors,
 
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("kind", ["Lock", "RedLock", "ReentrantLock", "Semaphore"])
-def test_a_loss_that_only_the_reply_shows_is_reported(actors, valkey, kind, caplog, monkeypatch):
+def test_loss_revealed_only_by_the_release_reply_is_reported(actors, valkey, kind, caplog, monkeypatch):
     """The "lost" event follows "released", even if the reply is processed before `release` returns."""
 
     def process_reply_first(state, start=unconfirmed._start_thread):

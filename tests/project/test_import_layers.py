@@ -141,7 +141,7 @@ def test_cython_import_scanner_reports_only_upward_imports(cython, expected) -> 
     assert list(upward_imports(cython)) == expected
 
 
-def test_each_package_is_a_layer() -> None:
+def test_every_package_is_listed_as_a_layer() -> None:
     assert {path.parent.name for path in SOURCES.glob("*/__init__.py")} == set(LAYERS)
 
 

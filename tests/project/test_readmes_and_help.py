@@ -37,7 +37,7 @@ def run_python(*arguments):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
 
 
-def test_both_readmes_have_the_same_programs():
+def test_both_readmes_have_the_same_code_examples():
     english, chinese = ([code_without_prose(block) for block in blocks(page)] for page in READMES)
 
     assert english == chinese

@@ -270,7 +270,7 @@ def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
     assert set(ran) - set(thinned) == {name for name in everything if not name.startswith("thinned")}
 
 
-def test_cases_that_need_an_optional_program_are_not_quick(tmp_path):
+def test_quick_tier_excludes_cases_that_need_an_optional_program(tmp_path):
     quick = cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS, "--quick"))
     rest = cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS, "--gate", "--long"))
     assert sorted(quick + rest) == cases("PASSED", run(tmp_path, OPTIONAL_PROGRAM_TESTS))
@@ -284,7 +284,7 @@ def test_skips_are_counted_by_reason(tmp_path):
 
 
 @pytest.mark.parametrize(("in_ci", "failed"), [("true", ["first", "second"]), ("", [])])
-def test_a_quick_case_that_misses_a_program_fails_in_ci(tmp_path, monkeypatch, in_ci, failed):
+def test_missing_program_fails_a_quick_test_in_ci_instead_of_skipping(tmp_path, monkeypatch, in_ci, failed):
     monkeypatch.setenv("CI", in_ci)
     output = run(tmp_path, SKIPPED_TESTS, "--quick")
     assert cases("FAILED", output) == failed

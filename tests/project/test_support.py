@@ -228,7 +228,7 @@ def test_deviation_from_the_script_raises_script_error() -> None:
     assert_script_fails([serve(lambda argv: [][0])], talk=ask("A"), match="IndexError")
 
 
-def test_command_after_the_script_fails_the_test() -> None:
+def test_command_after_the_end_of_the_script_raises_script_error() -> None:
     with ScriptedNode([expect(), send(OK)]) as node, Client(node) as client:
         client.ask("PING")
         node.check()

@@ -86,7 +86,7 @@ def test_the_fastapi_recipe_sells_the_last_item_once_on_any_sqlalchemy(session_r
 @pytest.mark.skipif(
     "close_resets_only" not in signature(Session).parameters, reason="needs SQLAlchemy 2.0.22 or later"
 )
-def test_a_deadline_between_the_read_and_the_write_does_not_oversell(session_recipe):
+def test_request_timeout_between_the_read_and_the_write_does_not_oversell(session_recipe):
     shop, names = session_recipe
     dependency, sales = names["get_session"](), []
 

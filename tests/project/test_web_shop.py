@@ -92,7 +92,7 @@ def available_in_sqlite(database):
     return database.execute("SELECT SUM(change) FROM changes").fetchone()[0]
 
 
-def test_the_database_the_counts_and_the_buyers_agree(shop, url, client, database):
+def test_database_and_stock_counts_match_the_responses_to_buyers(shop, url, client, database):
     buyers = shop.sale(url, database)
 
     def logged(event):
@@ -189,7 +189,7 @@ def test_counts_stay_consistent_when_webhooks_race_with_buyers_and_a_recount(
 
 
 @pytest.mark.parametrize("crash", ["before the commit", "before the trim"])
-def test_a_worker_that_crashes_copies_each_entry_once(shop, url, client, database, crash):
+def test_log_worker_copies_each_entry_exactly_once_despite_a_crash(shop, url, client, database, crash):
     stock = redbolt.Stock(url, log=shop.LOG, node_timeout=60)
     database.executescript(shop.SCHEMA)
     for quantity in (1, 2, 3):

@@ -197,7 +197,7 @@ def test_engine_copies_with_execution_options_share_lock_connections():
     ],
     ("database", "backend", "scenario"),
 )
-def test_lock_follows_the_database_role_and_password_of_django(
+def test_lock_uses_djangos_current_database_role_and_password(
     database, set_visitor_password, backend, scenario
 ):
     set_visitor_password("secret")

@@ -127,7 +127,7 @@ def test_job_lock_cannot_reacquire_before_the_commit(database, connection):
     assert not lock.acquire(blocking_timeout=0.1)
 
 
-def test_a_second_transaction_of_the_caller_cannot_verify(database, connection):
+def test_verify_raises_if_the_caller_has_verified_in_another_open_transaction(database, connection):
     sell(database, connection)
     with closing(database.connect()) as other, pytest.raises(LockError, match="another open transaction"):
         sell(database, other)

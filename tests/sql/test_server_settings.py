@@ -47,7 +47,7 @@ def test_a_lease_is_committed_although_autocommit_is_off(database):
 
 
 @on_mariadb
-def test_a_lock_is_released_although_an_empty_string_is_null(database):
+def test_release_works_with_sql_mode_empty_string_is_null(database):
     is_mariadb = "MariaDB" in database.admin("SELECT VERSION()")[0][0]
     with global_setting(database, "sql_mode", "EMPTY_STRING_IS_NULL,ANSI" if is_mariadb else "ANSI"):
         with Lock(database.url, "a", blocking_timeout=TIMEOUT):

@@ -57,7 +57,7 @@ def test_100_buyers_succeed_behind_a_pool_of_20(database):
 @pytest.mark.optional
 @pytest.mark.slow
 @on_postgresql
-def test_without_a_second_pool_the_error_names_the_pool(database):
+def test_error_for_an_exhausted_shared_pool_suggests_a_separate_pool(database):
     errors = run_concurrent_buyers(database, "default", 20)
     assert errors
     assert all(error.startswith("NodesUnavailable") and "a pool of their own" in error for error in errors)
@@ -86,7 +86,7 @@ def test_unpinned_locks_fixture_lets_requests_share_a_test_transaction(database,
     assert database.admin("SELECT sold FROM stock") == [(0,)]
 
 
-def test_sales_on_sqlite_exclude_each_other(locks_without_database, tmp_path):
+def test_lock_on_a_sqlite_engine_prevents_lost_updates(locks_without_database, tmp_path):
     def buy(_):
         with redbolt.sql.Lock(engine, name, 30, schema="locks") as lock, engine.begin() as connection:
             sold = connection.exec_driver_sql("SELECT sold FROM stock").scalar()

@@ -105,7 +105,7 @@ def test_release_uses_the_renewal_connection_if_logins_fail(database, clock, fau
     assert database.admin("SELECT length(token) FROM redbolt_locks") == [(0,)]
 
 
-def test_a_replaced_password_is_reported_once_no_connection_is_left(database, clock):
+def test_changed_password_raises_setup_error_after_the_last_connection_closes(database, clock):
     with Lock(database.url, "job", TTL) as lock, replaced_password(database):
         renew(lock, clock)
         database.end_sessions()
@@ -167,7 +167,7 @@ def test_idle_connection_to_pgbouncer_is_closed_after_three_seconds(pooler, cloc
 
 
 @on_postgresql
-def test_a_holder_keeps_one_connection_of_the_pool(pooler, clock):
+def test_holder_occupies_only_one_pooler_connection(pooler, clock):
     with occupy_connections(pooler, 2), Lock(pooler.url, "job", TTL) as lock:
         renew(lock, clock)
         with Lock(f"{pooler.url}?application_name=other", "other", TTL, blocking_timeout=10):

@@ -213,7 +213,7 @@ def test_a_second_table_on_another_search_path_is_reported_once(database, make_s
     assert len(warnings(caplog)) == 2
 
 
-def test_a_new_table_beside_the_default_one_is_reported(database, make_schema, caplog):
+def test_second_lock_table_in_another_schema_logs_a_warning(database, make_schema, caplog):
     make_schema("locks")
     lock_once(database.url)
     lock_once(database.url, schema="locks")

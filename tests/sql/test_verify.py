@@ -163,7 +163,7 @@ def test_lock_uses_engine_settings_and_hooks_but_not_its_exhausted_pool(database
     engine.dispose()
 
 
-def test_tasks_verify_with_sqlalchemy_and_with_each_driver(database):
+def test_verify_in_tasks_accepts_sqlalchemy_and_each_async_driver(database):
     async def with_drivers(lock):
         if database.kind == "mysql":
             credentials = {"user": "shop", "password": "secret", "db": "shop"}

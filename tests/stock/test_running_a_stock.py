@@ -78,7 +78,7 @@ def test_rebuild_recipe_restores_counts_without_adding_log_entries(valkey):
 
 
 @pytest.mark.parametrize("then", ["confirm", "extend", "change", "release", "refund"])
-def test_no_call_shortens_the_time_for_which_an_order_is_kept(new_stock, valkey, then):
+def test_stock_with_a_shorter_keep_period_does_not_shorten_an_orders_ttl(new_stock, valkey, then):
     shop, webhook = new_stock(keep="30d"), new_stock(keep=60)
     shop.add({"chair": 9})
     for id in "other", "order":

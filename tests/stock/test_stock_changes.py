@@ -98,7 +98,7 @@ def test_ending_a_changed_reservation_applies_the_new_cart(stock, end, chairs):
     assert counts_of(stock, "chair", "lamp") == [(chairs, 0), (10, 0)]
 
 
-def test_a_change_that_lacks_goods_keeps_the_old_cart(stock, valkey):
+def test_change_that_raises_out_of_stock_keeps_the_old_cart(stock, valkey):
     stock.reserve({"chair": 4, "lamp": 4}, id="a")
     before = dump_keys(valkey)
 
@@ -206,7 +206,7 @@ def test_a_refund_never_returns_more_than_was_sold(stock, valkey):
     assert stock.refund("a", {"chair": 2}, id="return") == {"chair": 10}
 
 
-def test_only_a_sale_is_refunded(stock):
+def test_refund_raises_unless_the_order_was_sold(stock):
     stock.add({"chair": 1}, id="delivery")
     for id in "reserved", "cancelled", "expired":
         stock.reserve({"chair": 1}, id=id)

@@ -76,7 +76,7 @@ def test_documented_permissions_are_sufficient_and_all_used(engine_kind, node, r
 
 
 @pytest.mark.parametrize("log", [None, "log"])
-def test_only_reset_limits_needs_more_permissions_than_0_1_0_4(engine_kind, node, restricted_url, log):
+def test_only_reset_limits_needs_more_permissions_than_v0_1_0_4(engine_kind, node, restricted_url, log):
     for_log = (*LOG_PERMISSIONS, "~log") if log else ()
     url = restricted_url(*PERMISSIONS_OF_0_1_0_4, "~stock:*", "~redbolt_stock:{stock:}:*", *for_log)
     stock = redbolt.Stock(url, log=log, engine=engine_kind, node_timeout=5)

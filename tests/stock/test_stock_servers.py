@@ -83,7 +83,7 @@ def test_each_change_waits_for_the_replicas(new_stock, servers, replica):  # noq
 
 
 @pytest.mark.slow
-def test_a_change_that_no_replica_confirms_is_made_once(new_stock, servers, replica):  # noqa: F811
+def test_write_that_no_replica_confirms_is_applied_exactly_once(new_stock, servers, replica):  # noqa: F811
     primary = servers[0]
     replica.pause()
     for name, (call, _) in WRITE_CALLS.items():

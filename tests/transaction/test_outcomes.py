@@ -125,7 +125,7 @@ def test_unknown_outcome_is_raised_only_to_callers_that_wrote(data, proxy, fast_
 
 
 @in_thread_or_task
-async def test_a_commit_that_only_gets_errors_has_no_known_outcome(data, proxy, fast_resends):
+async def test_commit_raises_release_unconfirmed_if_every_reply_is_an_error(data, proxy, fast_resends):
     with pytest.raises(ReleaseUnconfirmed, match=r"is not known.*the backend is gone"):
         async with data.block() as tx:
             tx["key"] = 1

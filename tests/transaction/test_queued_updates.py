@@ -36,7 +36,7 @@ def test_update_by_the_holder_raises_instead_of_queueing(queue, monkeypatch):
     assert ahead.result(30) == 1
 
 
-def test_fields_that_only_compare_equal_are_read_separately(queue):
+def test_equal_int_and_float_field_names_are_read_as_separate_fields(queue):
     queue.data.ask("HSET", "h", "1", "int", "1.0", "float")
     with queue.first():
         pending = [queue.update(lambda tx, key=key: tx[key], key) for key in (Field("h", 1), Field("h", 1.0))]

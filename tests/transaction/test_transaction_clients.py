@@ -127,7 +127,7 @@ def test_key_must_include_the_suffix_that_the_client_adds():
 
 @pytest.mark.parametrize("grace", [None, 60])
 @pytest.mark.parametrize("kind", [redbolt.Lock, redbolt.Locker])
-def test_the_nodes_of_a_lock_are_those_of_its_own_client(kind, grace):
+def test_nodes_attribute_has_the_settings_of_the_locks_own_client(kind, grace):
     name = ["name"] if kind is redbolt.Lock else []
     custom = kind(TenantClient("a", socket_timeout=3), *name, prefix="shop:", restart_grace=grace)
     plain = kind("redis://a", *name, restart_grace=grace)
@@ -139,7 +139,7 @@ def test_the_nodes_of_a_lock_are_those_of_its_own_client(kind, grace):
 
 @pytest.mark.parametrize("kinds", [(TenantClient, OtherTenantClient), (OtherTenantClient, TenantClient)])
 @in_thread_or_task
-async def test_a_multi_lock_takes_the_keys_of_each_of_its_clients(data, kinds):
+async def test_multi_lock_transaction_accepts_the_key_prefix_of_any_members_client(data, kinds):
     both = module_of(data).MultiLock(*[lock_of(data, kind) for kind in kinds])
     async with data.block("shop:money", "bank:money", lock=both) as tx:
         tx["shop:money"], tx["bank:money"] = 1, 2

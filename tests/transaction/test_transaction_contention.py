@@ -257,7 +257,7 @@ def add(key: str) -> Callable[[Any], None]:
     return with_keys(block, key)
 
 
-def test_nobody_sees_the_data_of_a_refused_commit(queue: TransactionQueue) -> None:
+def test_writes_of_a_failed_commit_are_invisible_to_the_next_transaction(queue: TransactionQueue) -> None:
     server = queue.data.server
     raw(server, "RPUSH", "list", "x")
 

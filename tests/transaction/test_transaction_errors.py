@@ -339,7 +339,7 @@ async def test_irreversible_command_is_not_run_if_a_later_command_fails(data: Gu
 
 
 @in_thread_or_task
-async def test_wide_bit_fields_are_exact(data: GuardedData) -> None:
+async def test_bitfield_values_over_53_bits_are_exact(data: GuardedData) -> None:
     operations = [
         *("SET", "i64", 0, -(2**63) + 1, "GET", "i64", 0, "INCRBY", "i64", 0, 2**60 + 2, "GET", "u8", 0),
         *("OVERFLOW", "FAIL", "SET", "u63", "#2", 2**63 - 1, "INCRBY", "u63", "#2", 1),

@@ -32,7 +32,7 @@ def client_ids(data: GuardedData) -> set[bytes]:
 @pytest.mark.parametrize("when", ["start", "fetch"])
 @pytest.mark.parametrize("item", ["huge", ("hash", "field")], ids=["GET", "HGET"])
 @in_thread_or_task
-async def test_a_huge_value_fails_its_reader_and_keeps_the_connection(
+async def test_reading_an_oversized_value_raises_and_keeps_the_connection(
     data: GuardedData, item, when: str
 ) -> None:
     data.ask("SET", "huge", HUGE)

@@ -102,7 +102,7 @@ def test_batched_functions_see_earlier_set_and_hash_writes(queue):
     assert {name: tx.results for name, tx in runs.items()} == {"a": [4, 1], "b": [3, 2], "c": [2, 3]}
 
 
-def test_a_value_that_only_the_server_knows_ends_the_batch(queue):
+def test_batch_ends_after_a_write_whose_result_cannot_be_computed_locally(queue):
     queue.data.ask("SET", "stock", 1)
     assert batch_outcomes(queue, lambda tx: tx.run("APPEND", "stock", 0), sell, sell) == [None, 9, 8]
 
@@ -173,7 +173,7 @@ def test_batches_are_bounded_and_each_function_has_its_callers_context(engine_ki
     assert 3 <= command_calls(valkey, "DEL") <= 4
 
 
-def test_threads_with_a_lock_for_each_sale_sell_the_exact_stock(engine_kind, valkey):
+def test_threads_with_a_new_lock_object_per_sale_sell_exactly_the_stock(engine_kind, valkey):
     def work():
         return [redbolt.Lock(valkey.url, NAME, engine=engine_kind).update(sell, "stock") for _ in range(25)]
 

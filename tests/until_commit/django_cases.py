@@ -101,7 +101,7 @@ class CommonCases:
             assert is_locked("other")
         assert (orders(), is_locked(), is_locked("other")) == (1, False, False)
 
-    def test_outermost_block_without_a_savepoint_releases(self):
+    def test_outermost_atomic_block_without_a_savepoint_releases_the_lock(self):
         with atomic(savepoint=False):
             with atomic():
                 buy()
@@ -133,7 +133,7 @@ class InTestCase(CommonCases, TestCase):
         super()._fixture_teardown()
         assert not is_locked()
 
-    def test_lock_without_atomic_ends_with_the_test(self):
+    def test_lock_taken_outside_atomic_is_held_until_the_test_ends(self):
         buy()
         with atomic():
             buy("other")
@@ -226,7 +226,7 @@ class InProduction(CommonCases, unittest.TestCase):
             assert is_locked()
 
     @unittest.skipIf(connection.vendor == "sqlite", "SQLite has no network connection to lose")
-    def test_connection_lost_before_the_commit_releases(self):
+    def test_connection_lost_before_the_commit_releases_the_lock(self):
         with self.assertNoLogs("redbolt"), pytest.raises(django.db.Error), atomic():
             buy()
             lose_connection()
@@ -303,13 +303,13 @@ class InProduction(CommonCases, unittest.TestCase):
         assert is_locked()
         transaction.commit()
 
-    def test_lock_follows_the_named_database(self):
+    def test_lock_is_held_until_the_commit_of_the_database_given_by_using(self):
         with atomic("other"):
             with atomic():
                 hold_until_commit(redbolt.Lock(URL, "item"), using="other")
             assert is_locked()
 
-    def test_thread_that_ends_in_a_transaction_releases(self):
+    def test_thread_that_ends_in_a_transaction_releases_the_lock(self):
         def abandon():
             atomic("other").__enter__()
             leases.append(hold_until_commit(redbolt.Lock(URL, "item"), "other"))
@@ -321,7 +321,7 @@ class InProduction(CommonCases, unittest.TestCase):
         eventually(lambda: gc.collect() >= 0 and not is_locked())
         assert not leases[0].held
 
-    def test_repeatable_read_warns(self):
+    def test_repeatable_read_isolation_logs_a_warning(self):
         with (
             atomic(),
             patch.object(connections["default"], "isolation_level", "repeatable read", create=True),

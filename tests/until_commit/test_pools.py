@@ -216,7 +216,7 @@ class TestConnectionReservedBeforeSecondLock:
         guest.end(end)
         assert (sql_engine.pool.checkedout(), lease.held) == (0, False)
 
-    def test_timeouts_wrap_the_transaction_only_once(self, new_buyer, sql_engine):
+    def test_repeated_timeouts_do_not_wrap_the_transactions_methods_again(self, new_buyer, sql_engine):
         guest = new_buyer()
         guest.hold_cart()
         transaction = getattr(guest.session, "sync_session", guest.session).get_transaction()

@@ -177,7 +177,7 @@ def test_pickled_lockers_share_their_keys_with_new_ones(run, pairs):
     run(check())
 
 
-def test_pickled_servers_create_the_same_locks(run, pairs):
+def test_locks_from_pickled_connect_results_exclude_new_ones(run, pairs):
     for old, new in pairs(pickles.SERVERS):
         run(check_excludes(old.lock("name"), new.lock("name")))
 
@@ -263,7 +263,7 @@ def test_pickled_locks_for_tls_clusters_sentinels_and_zookeeper_keep_their_setti
         assert repr(old) == repr(new)
 
 
-def test_pickled_objects_for_zookeeper_have_the_same_locks(run, pairs):
+def test_pickled_zookeeper_objects_create_locks_with_the_same_settings(run, pairs):
     for old, new in pairs(pickles.ZOOKEEPER_SERVERS):
         assert repr(old.lock("name")) == repr(new.lock("name"))
     for old, new in pairs(pickles.ZOOKEEPER_READ_WRITE_LOCKS):

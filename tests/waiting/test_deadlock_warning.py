@@ -118,7 +118,7 @@ def test_blocking_timeout_ends_a_wait_inside_a_job_and_frees_its_lock(
     holder.do(account.release)
 
 
-def test_the_members_of_a_multi_lock_cause_no_warning(actors, valkeys, warnings_of_wait):
+def test_multi_lock_members_cause_no_deadlock_warning(actors, valkeys, warnings_of_wait):
     last = module_of(actors).Lock(valkeys[0].url, "z", **LEASE)
     both = LOCKS["MultiLock"](module_of(actors), urls_of(valkeys))
     assert warnings_of_wait(last, both, actors.new()) == []

@@ -92,7 +92,7 @@ def test_an_update_reads_again_after_its_lease_has_expired(engine_kind, valkey, 
 
 
 @pytest.mark.parametrize("renew", [True, False])
-def test_a_lease_that_expires_during_the_second_request_of_a_fence_is_replaced(
+def test_lock_is_acquired_again_if_the_lease_expires_while_the_fence_is_stored(
     engine_kind, valkeys, clock, monkeypatch, renew
 ):
     nodes = list(valkeys)[:3]

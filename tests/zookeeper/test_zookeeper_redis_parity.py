@@ -58,7 +58,7 @@ def test_writer_may_also_read_but_upgrading_a_read_lock_raises(callers):
     assert not two.do(lock.write.locked)
 
 
-def test_a_lock_excludes_readers_and_writers_but_no_semaphore_of_its_name(url):
+def test_lock_excludes_a_read_write_lock_but_not_a_semaphore_with_the_same_name(url):
     rw_lock = zookeeper.ReadWriteLock(url, "name", blocking=False)
     with zookeeper.Lock(url, "name"), zookeeper.Semaphore(url, "name", 1):
         assert not rw_lock.read.acquire()
@@ -77,7 +77,7 @@ def test_lock_belongs_to_the_calling_task_even_under_gather(url):
     asyncio.run(main())
 
 
-def test_max_hold_frees_the_lock_and_reports_it(callers):
+def test_exceeding_max_hold_frees_the_lock_and_calls_on_lost(callers):
     reasons = queue.SimpleQueue()
     lock, one = callers.lock(max_hold=0.1, on_lost=lambda claim, reason: reasons.put(reason)), callers.new()
     assert one.do(lock.acquire)

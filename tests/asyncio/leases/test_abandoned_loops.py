@@ -191,7 +191,7 @@ def test_holder_awaiting_a_reply_is_collected_when_its_loop_is_closed(make, valk
         holder.assert_collected()
 
 
-def test_a_guard_keeps_its_task_while_the_loop_is_open(make):
+def test_guarded_task_is_not_collected_while_the_loop_is_open(make):
     holder = Holder(make(), in_a_guard, asyncio.Future)
     gc.collect()
     assert holder.task() is not None

@@ -151,7 +151,7 @@ async def test_tasks_and_threads_exclude_one_another(
 
 
 @in_tasks
-async def test_a_nested_acquire_that_another_task_runs_counts_for_its_caller(
+async def test_nested_acquire_wrapped_in_a_task_increments_the_callers_hold_count(
     reentrant_deployment: AsyncDeployment, loop_kind: str
 ) -> None:
     async with reentrant_deployment.lock() as lock:

@@ -145,7 +145,7 @@ def test_locks_keep_working_after_a_close_during_any_operation(
 
 
 @pytest.mark.parametrize("close", [_async_close, _sync_close, _close_in_thread])
-def test_close_retires_connections(
+def test_close_disconnects_command_and_notification_connections(
     engine_kind: str, loop_kind: str, urls: list[str], close: Callable[[], Coroutine[Any, Any, None]]
 ) -> None:
     """Closing ends both the loop's command connections and its notification connections."""

@@ -214,7 +214,7 @@ def test_release_with_a_lost_reply_raises_timeout_error_and_keeps_the_token(
         redbolt.close()
 
 
-def test_a_release_leaves_the_token_of_the_next_acquire(
+def test_release_does_not_clear_the_token_of_a_concurrent_acquire(
     compat_lock: LockFactory, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Threads may share the token: another thread may acquire before the release has returned."""

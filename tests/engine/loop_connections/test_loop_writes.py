@@ -194,7 +194,7 @@ async def test_replies_split_at_any_byte_are_parsed(engine_of) -> None:
 
 @on_linux
 @on_loop
-async def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -> None:
+async def test_fire_and_forget_command_shares_a_packet_with_the_next_command(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK, DEL=b":1\r\n")) as node:
         client = LoopClient(engine_of(node.url))
         await client.attempt()
@@ -211,7 +211,7 @@ async def test_posted_command_shares_a_packet_with_the_next_command(engine_of) -
 
 
 @on_loop
-async def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
+async def test_fire_and_forget_command_is_sent_after_a_delay_if_no_command_follows(engine_of) -> None:
     with ScriptedNode(answer=by_command(SET=OK)) as node:
         client = LoopClient(engine_of(node.url))
         await client.attempt()
@@ -225,7 +225,7 @@ async def test_posted_command_is_sent_after_a_delay_if_no_command_follows(engine
 
 
 @on_loop
-async def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
+async def test_fire_and_forget_write_is_sent_without_delay(engine_of, valkey, clock) -> None:
     clock(3600)
     client = LoopClient(engine_of(valkey.url))
     await client.attempt(b"first", b"first")
@@ -236,7 +236,7 @@ async def test_posted_write_is_sent_without_delay(engine_of, valkey, clock) -> N
 
 
 @on_loop
-async def test_posted_write_is_executed_before_a_later_delete(engine_of, valkey) -> None:
+async def test_fire_and_forget_write_is_executed_before_a_later_delete(engine_of, valkey) -> None:
     engine = engine_of(valkey.url)
     client = LoopClient(engine)
     await client.ask(EXISTS)

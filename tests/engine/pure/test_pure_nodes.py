@@ -202,7 +202,7 @@ def test_all_addresses_of_a_host_name_are_tried_in_one_request(
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_connection_is_replaced_if_its_server_moves_during_a_send(valkeys, monkeypatch, count):
+def test_connection_is_replaced_if_the_server_address_changes_during_a_send(valkeys, monkeypatch, count):
     """The resolver's thread takes no lock, so it may run between the check of a connection and its use."""
     engine = engine_of(*(node.url for node in valkeys[:count]))
     attempt(engine, quorum=count)

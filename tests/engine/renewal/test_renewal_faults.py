@@ -259,7 +259,7 @@ def test_lease_is_lost_when_a_quorum_of_nodes_lacks_the_token(
         assert key_ttl(valkeys[0]) > 500
 
 
-def test_a_lost_lease_is_left_unchanged_without_a_restore_command(
+def test_keys_of_a_lost_lease_are_left_unchanged_without_a_restore_command(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     lease = acquire_and_renew(engine, restore=None)

@@ -175,7 +175,7 @@ def armed_timers() -> dict[int, int]:
 
 
 @needs_proc
-def test_the_watchdog_runs_as_soon_as_a_suspend_has_ended(valkey: LocalNode) -> None:
+def test_watchdog_wakes_immediately_after_a_system_suspend(valkey: LocalNode) -> None:
     """A timerfd counts suspended time, unlike a poll timeout. The test forces the timer to expire, and checks
     that the watchdog wakes up and rearms it.
     """

@@ -102,7 +102,7 @@ def test_key_is_restored_at_most_once_a_second(actors, servers, style, advance_r
 
 
 @each_api
-def test_extension_returns_at_the_quorum_between_restores(actors, servers, advance_restore_clock):
+def test_extend_does_not_wait_for_all_servers_if_no_restore_is_due(actors, servers, advance_restore_clock):
     lock = actors.lock_on(urls_of(servers), timeout=3600, node_timeout=600)
     assert lock.acquire()
     advance_restore_clock(60)
@@ -185,7 +185,7 @@ def test_force_unlock_deletes_restored_keys_but_not_the_next_holders(
 
 
 @each_api
-def test_force_unlock_fails_if_the_holder_always_restores(actors, servers, monkeypatch):
+def test_force_unlock_raises_if_the_holder_keeps_restoring_its_keys(actors, servers, monkeypatch):
     def restore_then_read(*arguments, read=force_unlock._query_tokens):
         for server in servers:
             raw(server, "HSET", "name", "holder", 1)

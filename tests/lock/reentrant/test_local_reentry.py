@@ -85,7 +85,7 @@ def test_nested_acquire_with_same_max_hold_is_counted_locally(lock_server, local
         assert lock_server.counts() == [1]
 
 
-def test_shortened_lease_is_restored_by_nested_lock(local_lock):
+def test_nested_acquire_lengthens_a_shortened_lease(local_lock):
     with local_lock() as lock:
         lock.extend(60, replace_ttl=True)
         with lock:

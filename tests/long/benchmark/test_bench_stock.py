@@ -170,7 +170,7 @@ def test_workers_command_compares_stock_rows_with_peers_and_leaves_no_order_keys
     )
 
 
-def test_the_script_with_an_id_deducts_an_order_once_and_never_oversells():
+def test_idempotent_lua_script_deducts_an_order_once_and_never_oversells():
     with LocalNodes(1) as [node], redis.Redis.from_url(node.url) as client:
         client.set("chair", 2)
         sell = client.register_script(SCRIPT_WITH_ID)

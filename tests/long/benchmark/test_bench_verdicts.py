@@ -36,7 +36,7 @@ def test_noise_common_to_both_rows_does_not_hide_a_difference():
     assert verdict_for([100, 500, 100, 900, 100], first=[120, 600, 120, 1080, 120]) == "1.2 x first"
 
 
-def test_only_a_clear_loss_to_another_peer_is_reported():
+def test_verdict_reports_a_faster_peer_only_if_the_gap_exceeds_the_noise():
     assert verdict_for(STEADY_PASSES, first=[900] * 5, other=[80, 120, 70, 110, 75]) == "9.0 x first"
     assert verdict_for(STEADY_PASSES, first=[900] * 5, other=[80] * 5) == "loses to other"
 

@@ -60,7 +60,7 @@ def changed_shares():
     return {name: share for name, share in shares.read().items() if share != 0.5}
 
 
-def test_every_redbolt_row_has_an_accepted_instruction_share():
+def test_every_redbolt_row_has_an_instruction_count_baseline():
     assert list(shares.read()) == CHECKED_ROWS
 
 
@@ -82,7 +82,7 @@ def test_check_tolerates_a_10_percent_rise_and_measures_only_once(run_command, c
 
 
 @pytest.mark.gate
-def test_check_only_warns_on_an_interpreter_without_recorded_shares(run_command, monkeypatch, capsys):
+def test_check_only_warns_on_an_interpreter_without_a_baseline(run_command, monkeypatch, capsys):
     recorded_with = shares.interpreter()
     monkeypatch.setattr(shares.platform, "python_version", lambda: "3.99.0")
 
@@ -97,7 +97,7 @@ def test_check_only_warns_on_an_interpreter_without_recorded_shares(run_command,
 
 
 @pytest.mark.gate
-def test_ci_builds_the_interpreter_of_the_accepted_shares():
+def test_ci_builds_the_python_version_that_the_baseline_was_recorded_with():
     root = shares.ACCEPTED_FILE.parents[2]
     version = re.search(r"^version=(.+)", (root / ".ci/python").read_text(), re.MULTILINE)[1]
 
@@ -114,7 +114,7 @@ def test_check_tolerates_a_25_percent_rise_in_a_contended_row(run_command):
     assert run_command("--check", counts=[{HOT_LOCK: 630}] * 3) == 1
 
 
-def test_a_contended_row_that_fails_is_counted_again_with_its_peer(run_command):
+def test_failing_contended_row_is_remeasured_with_its_peer(run_command):
     assert run_command("--check", counts=[{HOT_LOCK: 900}, {HOT_LOCK: 510}]) == 0
     assert run_command.runs[1:] == [["client: redis-py lock", HOT_LOCK]]
 
@@ -144,7 +144,7 @@ def test_lower_option_records_improvements_but_not_regressions_or_noise(run_comm
     assert changed_shares() == {LOCK: 0.4}
 
 
-def test_lower_option_keeps_the_shares_of_unselected_rows(run_command):
+def test_lower_option_keeps_the_baselines_of_unselected_rows(run_command):
     run_command("--lower", "--rows", TAKE, counts=[{TAKE: 300}])
 
     assert changed_shares() == {TAKE: 0.3}

@@ -117,7 +117,7 @@ def test_a_server_without_set_options_raises_setup_error(engine_kind: str, count
 
 # Guards against the bug in mike-marcacci/node-redlock issue 304.
 @pytest.mark.parametrize("count", [1, 3])
-def test_the_port_of_a_sentinel_raises_setup_error(
+def test_redis_url_that_points_to_a_sentinel_raises_setup_error(
     engine_kind: str, nodes: LocalNodes, sentinels: list[Address], count: int
 ) -> None:
     urls = [sentinels[0].url, sentinels[1].url, nodes[1].url]

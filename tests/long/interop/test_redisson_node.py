@@ -331,7 +331,7 @@ def test_both_libraries_set_the_requested_ttl_and_refused_attempts_keep_it(
             lock_server.assert_ttl(5 - 2 * SLACK, 5)
 
 
-def test_a_string_at_the_lock_key_is_reported(lock_server: LockServer, theirs: RedissonLock) -> None:
+def test_timeout_reports_that_the_key_holds_a_string(lock_server: LockServer, theirs: RedissonLock) -> None:
     lock_server.ask("SET", "name", "data")
     with pytest.raises(LockTimeout, match="its key holds a string"):
         with lock_server.lock(blocking_timeout=0.02, sleep=0.01):

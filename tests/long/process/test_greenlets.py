@@ -273,7 +273,7 @@ def server(url: str, *command: str, **options: Any) -> Iterator[subprocess.Popen
 
 @pytest.mark.slow
 @pytest.mark.parametrize("preload", [False, True], ids=["loaded by the workers", "preloaded"])
-def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, valkey: LocalNode) -> None:
+def test_lock_is_exclusive_across_gunicorn_gevent_requests(preload: bool, valkey: LocalNode) -> None:
     """With ``--preload`` the lock is created in the master process, before gevent patches the workers."""
     require("gevent", "gunicorn")
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -295,7 +295,7 @@ def test_requests_to_gunicorn_with_gevent_exclude_one_another(preload: bool, val
 
 @pytest.mark.slow
 @each_library
-def test_tasks_of_celery_exclude_one_another(library: str, valkey: LocalNode) -> None:
+def test_lock_is_exclusive_across_celery_tasks(library: str, valkey: LocalNode) -> None:
     require(library, "celery")
     command = [
         "celery",

@@ -283,14 +283,14 @@ def test_carts_that_share_a_hot_item_are_all_served_and_buy_exactly_the_stock(
     assert len(sales) == STOCK, Counter(statuses)
 
 
-def test_streams_leave_no_lock_or_permit_behind(run_flash_sale, forced_engine, node):
+def test_streaming_responses_leak_no_lock_or_permit(run_flash_sale, forced_engine, node):
     statuses, _ = run_flash_sale(shops.locked_stream_example(), impatient_buyers)
     assert {200, 429} <= set(statuses) <= {200, 429, 503, 504, None}
     assert redbolt.Semaphore(node.url, "streams:ann", 2).available() == 2
 
 
 @pytest.mark.parametrize("fault", [restart, stall])
-def test_in_a_fault_streams_get_no_500_and_leave_no_permit_behind(
+def test_streaming_responses_get_no_500_and_leak_no_permit_during_a_fault(
     run_flash_sale, forced_engine, node, valkey, fault
 ):
     buyers = partial(buyers_during_fault, fault=fault(node), records=valkey)

@@ -339,7 +339,7 @@ def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, val
     assert_no_keys_left(valkeys, 3)
 
 
-def test_a_restored_key_stays_when_another_node_refuses_its_restore(engine_kind, valkeys, monkeypatch):
+def test_restored_key_is_kept_if_the_restore_fails_on_another_node(engine_kind, valkeys, monkeypatch):
     def make_lock():
         return redbolt.RedLock(
             [node.url for node in valkeys], NAME, 60, engine=engine_kind, node_timeout=LONG_TIMEOUT

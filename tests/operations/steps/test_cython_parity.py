@@ -104,7 +104,7 @@ def test_lease_and_block_classes_add_no_slots_unknown_to_cython(engine_kind):
     assert (redbolt.Lease.__slots__, StoredLease.__slots__, Block.__slots__) == (("__weakref__",), (), ())
 
 
-def test_two_native_leases_share_no_collection(valkey):
+def test_two_native_leases_share_no_mutable_field(valkey):
     lock = redbolt.Lock(valkey.url, "name")
     one, other = (lock._lock_steps.new_lease(lock) for _ in range(2))
 

@@ -17,7 +17,7 @@ from redbolt.node import as_node
 from tests.support.clients import eventually, raw
 
 
-def test_a_skipped_call_does_not_ask_who_holds_the_lock(valkey):
+def test_busy_skip_does_not_query_the_holder(valkey):
     raw(valkey, "SET", "skipped", "theirs")
     raw(valkey, "CONFIG", "RESETSTAT")
     assert redbolt.locked(valkey.url, "skipped", busy="skip", otherwise=7)(lambda: 1)() == 7
@@ -32,7 +32,7 @@ def test_changed_settings_of_a_client_apply_to_the_next_lock(valkeys):
             assert raw(node, "EXISTS", "name")
 
 
-def test_a_cluster_client_is_read_again_only_after_a_change(valkey):
+def test_cluster_clients_node_is_cached_until_its_settings_change(valkey):
     client = redis.asyncio.RedisCluster(valkey.host, valkey.port)
     assert as_node(client) is as_node(client)
     for server in client.nodes_manager.startup_nodes.values():
@@ -40,7 +40,7 @@ def test_a_cluster_client_is_read_again_only_after_a_change(valkey):
     assert as_node(client).password == "new"
 
 
-def test_a_sentinel_client_is_read_once(valkey):
+def test_sentinel_clients_node_is_cached(valkey):
     client = redis.Sentinel([(valkey.host, valkey.port)]).master_for("main")
     assert as_node(client) is as_node(client)
 

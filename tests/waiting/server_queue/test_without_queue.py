@@ -130,7 +130,7 @@ def test_forced_queue_mode_is_rejected_for_a_lock_without_a_queue(valkey, lock_t
 
 
 @pytest.mark.slow
-def test_a_waiter_tracks_again_after_a_reset_in_the_handshake(contenders):
+def test_waiter_returns_from_polling_to_tracking_after_a_reset_in_the_handshake(contenders):
     holder = contenders.new().acquire().wait_until_held()
     with FaultProxy(contenders.server) as proxy:
         proxy.drop_reply("HELLO", then="reset")
