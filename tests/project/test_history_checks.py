@@ -19,8 +19,8 @@ from tests.long.history.claims import (
 )
 from tests.long.history.mutants import STOCK_MUTANTS
 from tests.long.history.stock_calls import DONE, HOT_ARTICLES, LONG_TTL, MARKER_QUANTITY, Call
+from tests.long.history.stock_linearizability import non_linearizable_orders
 from tests.long.history.stock_log import Change, Replay, inconsistent_reads
-from tests.long.history.stock_orders import non_linearizable_orders
 from tests.long.history.stock_sums import count_mismatches
 from tests.long.history.transaction_checks import Entry, ReportedOutcome, inconsistencies
 

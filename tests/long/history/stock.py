@@ -2,7 +2,7 @@
 
 The server keeps its data. `stock_worker` makes the calls. One stock has a log, which `stock_log` replays. The
 other has none, so that its sales take the script's fast path; `stock_sums` adds up its quantities. For both,
-`stock_orders` compares the results for each order with a model.
+`stock_linearizability` compares the results for each order with a model.
 
 There are three settings: all processes talk to the server; they talk to twemproxy, which has several
 connections to it and so may reorder their requests; or half of them run an earlier release.
@@ -41,8 +41,8 @@ from tests.long.history.stock_calls import (
     Call,
     read_calls,
 )
+from tests.long.history.stock_linearizability import non_linearizable_orders
 from tests.long.history.stock_log import Change, Replay, inconsistencies, inconsistent_reads
-from tests.long.history.stock_orders import non_linearizable_orders
 from tests.long.history.stock_sums import count_mismatches, marker_of
 from tests.long.history.transaction_worker import STOP_FILE
 from tests.long.history.transactions import ENGINES, TransactionHistory, WorkerConfig

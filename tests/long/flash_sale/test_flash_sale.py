@@ -17,8 +17,8 @@ import pytest
 import redbolt
 import redbolt.sql
 from redbolt.local import LocalNodes
-from tests.long.rush import shops
-from tests.long.rush.shops import STOCK
+from tests.long.flash_sale import shops
+from tests.long.flash_sale.shops import STOCK
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.databases import postgresql  # noqa: F401
 from tests.support.docs import ROOT
@@ -33,9 +33,10 @@ SCHEMA = (
     f"CREATE TABLE items AS SELECT 'chair' AS sku, {STOCK} AS available",
     "CREATE TABLE orders (buyer int)",
 )
-IMPORTS = (
-    "import os\nfrom tests.long.rush import parts\nfrom tests.until_commit.settings import sqlalchemy_url\n"
-)
+IMPORTS = """import os
+from tests.long.flash_sale import parts
+from tests.until_commit.settings import sqlalchemy_url
+"""
 SERVERS = {
     "wsgi": "gunicorn --bind fd://{} --workers 4 --threads 4 --preload --no-control-socket shop:served",
     "asgi": "uvicorn --fd {} --lifespan off --no-access-log shop:served",
