@@ -62,7 +62,7 @@ class RedisServers:
         return max(found)
 
     def snapshot(self):
-        """Dump all keys except the unlock latches of earlier releases, which may vanish at any moment."""
+        """Dump all keys except the unlock latches that release() leaves, which may vanish at any moment."""
         return [
             {key: store.dump(key) for key in store.scan_iter() if b"unlock_latch" not in key}
             for store in self._current_stores()

@@ -80,7 +80,8 @@ def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys)
             lock.release()
         assert_no_keys_left(five_nodes.in_order()[3:])
         assert waiters.served == []
-        for server in five_nodes.in_order()[:3]:  # the other two nodes may already hold the waiter's token
+        # Delete only the other client's tokens: the last two nodes may already hold the waiter's token.
+        for server in five_nodes.in_order()[:3]:
             raw(server, "DEL", NAME)
         waiters.end()
 

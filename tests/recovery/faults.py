@@ -16,8 +16,8 @@ class Fault:
         deployments: the kinds of deployment that the fault applies to.
         seconds: the time between `begin` and `end`.
         is_silent: whether connections are dropped silently, so that only a timeout reveals the fault.
-        keeps_connections: whether the fault only blocks new connections. It then lasts until the function
-            in `moments.py` has returned.
+        keeps_connections: whether existing connections survive, and only new ones are blocked. Such a
+            fault lasts until the case's function in `moments.py` has returned.
         free_slots: how many more connections a full server admits.
         old_routes: the routes to the addresses that the host name no longer resolves to.
         premature_routes: the routes to addresses that DNS announces while the old server is healthy.

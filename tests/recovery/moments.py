@@ -24,7 +24,7 @@ def quiet(run):
 
 
 def forks(run):
-    """The process is idle, and each of its children makes one call."""
+    """Begin the fault while the process is idle. Each later call runs in a forked child."""
     run.calls_in_children = True
     run.begin_fault()
 

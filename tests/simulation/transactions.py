@@ -281,7 +281,7 @@ class Ledger(Simulation):
             return sale(tx)
 
     async def in_plain_block(self, lock: Lock, sale: Sale, **options: Any) -> None:
-        """Sell through the application's own client. Lock errors do not tell whether that write happened."""
+        """Sell through the application's own client. Ignore lock errors: they say nothing of that write."""
         with contextlib.suppress(LockError):
             async with lock:
                 record = self.record

@@ -366,7 +366,7 @@ def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, 
 
 @parametrize("renewal", RENEWALS)
 def test_attempts_are_rate_limited_during_frequent_renewals(any_deployment: Deployment, renewal: str) -> None:
-    """After a change that is not a release, the next attempt and query come 2 ms later at the earliest."""
+    """If the key changes but stays held, the waiter waits at least 2 ms before it asks again."""
     any_deployment.take()
     if any_deployment.lock_type == "ReentrantLock" and renewal != "life":
         pytest.skip("a ReentrantLock's hash cannot be renewed with SET")

@@ -410,7 +410,7 @@ def test_final_release_deletes_the_key_despite_a_wrong_server_hold_count(lock_se
 def test_reentry_granted_after_the_lease_expired_fails_and_is_undone(
     engine_kind: str, clock: Callable[[float], None]
 ) -> None:
-    """The short lease ends before the reply comes."""
+    """The reply to the re-entry arrives after the lease has expired."""
 
     def answer(argv: Argv) -> bytes | Step:
         if argv[-1] != b"2":

@@ -241,7 +241,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
             raise
         if waiting:
             raise TimingFailure("the signal came during a request") from error
-        os._exit(0)  # the request belongs to the parent
+        os._exit(0)  # expected in the child: the request in flight at the fork belongs to the parent
     assert lock.held
     assert lock.owned()
     assert lock.lease is not None

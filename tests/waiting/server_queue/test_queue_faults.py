@@ -131,7 +131,8 @@ def test_a_redlock_leaves_the_queue_without_the_watchdog(contenders, monkeypatch
     """The release itself must leave the queue, because after os._exit the watchdog cannot send an undo."""
     contenders.lock_type = "RedLock"
     holder = contenders.holder()
-    # Mark all nodes as written. If the others formed the quorum, the release would skip the queue's node.
+    # Mark all nodes as possibly holding the token. Otherwise, if the quorum formed without the node that
+    # stores the queue, the release would skip that node.
     holder.do(lambda: holder.lock.lease.touch((1 << len(contenders.nodes)) - 1))
     monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     contenders.assert_served_in_order(holder)

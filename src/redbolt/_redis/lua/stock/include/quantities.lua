@@ -40,8 +40,9 @@ local function reserved(call, prefix, article, since, powers)
 end
 
 -- Return the available quantity to report to the caller. `Stock.set` can lower the stock below the reserved
--- quantity, which makes the stored count negative. Such a count is reported as 0. `released` is the reserved
--- quantity that this call is about to free, or nil.
+-- quantity, which makes the stored count negative. Report 0 if the remaining reservations cover that deficit,
+-- and otherwise the negative count. `released` is the reserved quantity that this call is about to free, or
+-- nil.
 local function for_sale(call, article, count, released)
   if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= (released or 0) then
     return 0

@@ -1,6 +1,6 @@
 -- A receipt is a key that stores a call's sequence number and result, so that a retried change is applied
 -- exactly once. A reply is a word followed by details. All scripts that change a stock can reply with:
---   LONG          the result does not fit into a reply; read it from the receipt
+--   LONG          the result is too long for a reply, or contains a double quote; read it from the receipt
 --   LATE          the request is a delayed duplicate of an earlier call
 --   LOCKED        an item's lock is held
 --   BAD i         the key of item i does not hold a count; if i is 0, the log's key does not hold a stream
