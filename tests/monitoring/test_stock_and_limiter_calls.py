@@ -186,13 +186,13 @@ def test_stock_call_that_waits_for_a_lock_is_reported_once(create, valkey, calls
         create("Stock", lock="lock:{article}", blocking_timeout=0.01).add({"chair": 1})
     assert outcomes(calls) == [("add", "lock_timeout")]
 
-    locks_of = redbolt.Stock._item_locks
+    locks_of = redbolt.Stock._make_item_locks
 
     def freed_locks(stock, names):
         raw(valkey, "DEL", "lock:chair")
         return locks_of(stock, names)
 
-    monkeypatch.setattr(redbolt.Stock.__base__, "_item_locks", freed_locks)
+    monkeypatch.setattr(redbolt.Stock.__base__, "_make_item_locks", freed_locks)
     lock_events.clear()
     assert create("Stock", lock="lock:{article}").add({"chair": 1}) == {"chair": 1}
 

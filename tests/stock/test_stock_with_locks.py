@@ -157,7 +157,7 @@ def test_counts_stay_exact_with_concurrent_lock_based_code(new_stock, client, ki
 def test_stock_call_does_not_wait_for_locks_held_by_another_stock_call(new_stock, valkey, cart):
     """If stock calls waited for each other's locks, a single wait would serialize all later calls."""
     stock = new_stock(lock="lock:{article}", blocking_timeout=0)
-    with redbolt.MultiLock(*stock._item_locks([f"lock:{article}" for article in cart])):
+    with redbolt.MultiLock(*stock._make_item_locks([f"lock:{article}" for article in cart])):
         assert raw(valkey, "EXISTS", "lock:chair")
         assert InBackground(lambda: stock.add(cart)).result() == cart
 
