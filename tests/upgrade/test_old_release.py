@@ -307,3 +307,26 @@ def test_pickled_locks_find_their_primary(release, run, start, expressions):
     with start() as servers:
         for data in pickled_by_release(release, servers.url, expressions).values():
             run(check_excludes(pickle.loads(data), redbolt.Lock(servers.url, "name")))
+
+
+DECORATING_PROGRAM = """
+import sys, cloudpickle, redbolt
+url = sys.argv[1]
+decorators = (
+    redbolt.RateLimiter(url, "api:{tenant}", "5/s"),
+    redbolt.locked(url, "locked:{user}"),
+    redbolt.once(url, "job", every=60),
+    redbolt.idempotent(url, "greeting:{user}"),
+)
+def greet(user, **options):
+    return f"hello {user}"
+sys.stdout.buffer.write(cloudpickle.dumps([decorate(greet) for decorate in decorators]))
+"""
+
+
+@pytest.mark.parametrize("release", old_release.since("0.6.0"), indirect=True)
+def test_decorated_functions_that_an_old_process_cloudpickled_can_be_called(release, valkey):
+    """cloudpickle stores a wrapper's code, which refers to private functions and attributes by name."""
+    functions = pickle.loads(old_release.run("-c", DECORATING_PROGRAM, valkey.url, release=release))
+
+    assert [function("ann", tenant="shop") for function in functions] == ["hello ann"] * 4
