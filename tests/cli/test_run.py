@@ -145,7 +145,7 @@ def test_command_is_killed_before_lease_expiry_if_the_server_stalls(monkeypatch:
 
 @pytest.mark.slow
 def test_the_end_of_max_hold_is_not_reported_as_a_loss(node: LocalNode) -> None:
-    result = redbolt_run("job", "--ttl", "1s", "--max-hold", "1500ms", "--", "sleep", "60")
+    result = redbolt_run("job", "--max-hold", "500ms", "--", "sleep", "60")
     assert result.returncode == 70
     assert "--max-hold has elapsed" in result.stderr
     assert "raise --max-hold" in result.stderr
