@@ -35,8 +35,10 @@ from tests.simulation.mutants import (
     BLOCKED_LOOP_MUTANTS,
     LATE_UNDO_MUTANTS,
     MUTANTS,
+    OVERTAKING_MUTANTS,
     QUEUE_MUTANTS,
     RECOVERY_MUTANTS,
+    RESTORE_MUTANTS,
     TURN_MUTANTS,
     sent_as,
 )
@@ -189,7 +191,15 @@ timing.
 FAIRNESS_HISTORY_MUTANTS = ("no-free-turn", "no-yield", "endless-place", "unconfirmed-place")
 """The mutants that `tests.long.history.fairness` detects."""
 
-_SIMULATED = {*QUEUE_MUTANTS, *LATE_UNDO_MUTANTS, *TURN_MUTANTS, *BLOCKED_LOOP_MUTANTS, *RECOVERY_MUTANTS}
+_SIMULATED = {
+    *QUEUE_MUTANTS,
+    *LATE_UNDO_MUTANTS,
+    *TURN_MUTANTS,
+    *OVERTAKING_MUTANTS,
+    *BLOCKED_LOOP_MUTANTS,
+    *RECOVERY_MUTANTS,
+    *RESTORE_MUTANTS,
+}
 _ONLY_SIMULATED = _SIMULATED - {*HOT_LOCK_MUTANTS, *FAIRNESS_HISTORY_MUTANTS}
 
 HISTORY_MUTANTS = {
