@@ -141,11 +141,13 @@ class CancelCase:
         Returns:
             The servers on which that client does not hold the lock.
         """
-        argv = ["SET", name, FOREIGN_OWNER, "NX", "PX", 600_000]
+        lease_ms = 600_000
         if self.lock_type == "ReentrantLock":
-            self._other_client.ask(["HSETNX", name, FOREIGN_OWNER, 1])
-            return self._servers_not_taken(name)
-        self._other_client.ask(argv)
+            self._other_client.ask(
+                ["MULTI"], ["HSETNX", name, FOREIGN_OWNER, 1], ["PEXPIRE", name, lease_ms], ["EXEC"]
+            )
+        else:
+            self._other_client.ask(["SET", name, FOREIGN_OWNER, "NX", "PX", lease_ms])
         return self._servers_not_taken(name)
 
     def free(self, name: str) -> None:
