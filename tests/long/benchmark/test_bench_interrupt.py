@@ -5,7 +5,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -19,7 +19,16 @@ needs_valgrind = pytest.mark.skipif(not shutil.which("valgrind"), reason="needs 
 AS_IN_A_TERMINAL = """
 import runpy, signal
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job inherits SIG_IGN
-runpy.run_module("bench", run_name="__main__")
+"""
+BENCH = WITHOUT_PEERS + FEW_WORKERS + "runpy.run_module('bench', run_name='__main__')"
+MANUAL = """
+import pathlib, sys
+from bench import manual
+manual.FOLDER = pathlib.Path(sys.argv[1])
+try:
+    manual.measure("overview", trial=False)
+except KeyboardInterrupt:
+    sys.exit(130)
 """
 
 
@@ -43,6 +52,38 @@ def has_set_up_sigint(pid):
     return any(mask & 1 << (signal.SIGINT - 1) for mask in masks)
 
 
+@contextmanager
+def running(code, arguments, helper, count=1):
+    """Run the code in a new process group, and wait for ``count`` processes with ``helper`` in their command.
+
+    Yields the main process and the PIDs of its descendants.
+    """
+    command = [sys.executable, "-c", AS_IN_A_TERMINAL + code, *arguments]
+
+    def helpers_have_started():
+        helpers = [pid for pid in descendants(bench.pid) if helper in proc_file(pid, "cmdline")]
+        return sum(map(has_set_up_sigint, helpers)) >= count
+
+    with subprocess.Popen(
+        command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as bench:
+        try:
+            eventually(helpers_have_started, 120, "the helpers have started")
+            yield bench, list(descendants(bench.pid))
+        finally:
+            if bench.returncode is None:
+                os.killpg(bench.pid, signal.SIGKILL)
+
+
+def assert_stops_quietly(bench, helpers):
+    _, errors = bench.communicate(timeout=60 * SLACK)
+
+    assert "Traceback" not in errors
+    assert "KeyboardInterrupt" not in errors
+    assert bench.returncode == 130
+    eventually(lambda: not any(proc_file(pid, "cmdline") for pid in helpers), what="all helpers have ended")
+
+
 @pytest.mark.parametrize(
     ("options", "helper", "count"),
     [
@@ -56,25 +97,26 @@ def has_set_up_sigint(pid):
     ],
 )
 def test_ctrl_c_exits_with_130_and_leaves_no_traceback_or_process(options, helper, count):
-    command = [sys.executable, "-c", WITHOUT_PEERS + FEW_WORKERS + AS_IN_A_TERMINAL, *options.split()]
+    with running(BENCH, options.split(), helper, count) as (bench, helpers):
+        os.killpg(bench.pid, signal.SIGINT)
 
-    def helpers_have_started():
-        helpers = [pid for pid in descendants(bench.pid) if helper in proc_file(pid, "cmdline")]
-        return sum(map(has_set_up_sigint, helpers)) >= count
+        assert_stops_quietly(bench, helpers)
 
-    with subprocess.Popen(
-        command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True
-    ) as bench:
-        try:
-            eventually(helpers_have_started, 120, "the helpers have started")
-            started = list(descendants(bench.pid))
-            os.killpg(bench.pid, signal.SIGINT)
-            _, errors = bench.communicate(timeout=60 * SLACK)
-        finally:
-            if bench.returncode is None:
-                os.killpg(bench.pid, signal.SIGKILL)
 
-    assert "Traceback" not in errors
-    assert "KeyboardInterrupt" not in errors
-    assert bench.returncode == 130
-    eventually(lambda: not any(proc_file(pid, "cmdline") for pid in started), what="all helpers have ended")
+@pytest.mark.peers
+def test_sigint_to_bench_manual_alone_stops_its_running_benchmark(tmp_path):
+    with running(MANUAL, [tmp_path], "bench.harness.delay") as (manual, helpers):
+        manual.send_signal(signal.SIGINT)
+
+        assert_stops_quietly(manual, helpers)
+    assert not (tmp_path / "overview.part").exists(), "the benchmark ran to its end"
+
+
+@needs_valgrind
+def test_valgrind_stays_in_the_process_group_that_a_terminal_signals():
+    with running(BENCH, ["instructions", "--rows", "^(?!server:)"], "callgrind") as (bench, helpers):
+        groups = {os.getpgid(int(pid)) for pid in helpers if "callgrind" in proc_file(pid, "cmdline")}
+        os.killpg(bench.pid, signal.SIGINT)
+
+        assert_stops_quietly(bench, helpers)
+    assert groups == {bench.pid}
