@@ -64,7 +64,12 @@ def connect(harness, case, servers):
     if case.client == "cluster":
         proxies = {port: (proxy.host, proxy.port) for port, proxy in servers.proxies.items()}
         seeds = [harness.module.cluster.ClusterNode(*each) for each in proxies.values()]
-        return _cluster_class(harness, case)(
+        cluster_class = _cluster_class(harness, case)
+        # By default, redis-py 8.2 reads the slots at most once a second. Since `before_each_retry` skips the
+        # backoffs, the machine's speed would decide whether a retry finds the new primary.
+        if "topology_refresh_min_interval" in inspect.signature(cluster_class.__init__).parameters:
+            options["topology_refresh_min_interval"] = 0
+        return cluster_class(
             startup_nodes=seeds,
             address_remap=lambda found: proxies.get(found[1], found),
             **options,

@@ -62,6 +62,12 @@ def test_a_retry_goes_to_the_primary_that_the_sentinel_names(compare):
     assert compare(Case("sentinel", "retry_on_error", "stall", "reacquire")) == (True, [])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("api", ["threads", "tasks"])
+def test_a_retry_goes_to_the_new_primary_of_a_cluster(compare, api):
+    assert compare(Case("cluster", "retry", "failover", "reacquire", api=api)) == (True, [])
+
+
 @pytest.mark.gate
 @pytest.mark.slow
 def test_results_match_the_library_for_a_sample_of_faults_and_clients(compare):
