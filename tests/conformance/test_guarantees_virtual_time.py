@@ -10,7 +10,7 @@ import pytest
 import redbolt.asyncio
 from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
 from tests.simulation.commands import Commands
-from tests.simulation.overtaking import simulate_overtaking
+from tests.simulation.overtaking import CALLERS_PER_TURN, simulate_overtaking
 from tests.simulation.scenario import Simulation
 from tests.simulation.turns import Turns
 from tests.simulation.world import Server
@@ -190,6 +190,13 @@ def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
 @pytest.mark.parametrize("seed", range(12))
 def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(seed):
     assert simulate_overtaking(seed).grants >= 150
+
+
+@pytest.mark.parametrize(
+    ("seed", "event"), [(633, "grants during a backoff"), (733, "simultaneous calls reordered")]
+)
+def test_the_overtaking_bound_allows_for_backoffs_and_simultaneous_calls(seed, event):
+    assert simulate_overtaking(seed).seen[event] > CALLERS_PER_TURN
 
 
 @pytest.mark.gate

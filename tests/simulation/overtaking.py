@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from math import ceil
 from random import Random
 from typing import NamedTuple
+from unittest.mock import patch
 
 import redbolt.asyncio
+from redbolt._waiting.queue import Queue
 from redbolt.asyncio import Lock, RedLock, ReentrantLock
 from redbolt.node import Node
 
@@ -30,6 +32,7 @@ GRANTS = 150
 CALLERS_PER_TURN = 17
 UNQUEUED_CALLERS = 32
 TURN_LIMIT_NS = 16 * MS
+MAX_BACKOFF_NS = 110 * MS
 JOIN_NS = 5 * MS  # a few round trips, after which a caller's process is in the queue
 
 
@@ -48,15 +51,18 @@ class Call:
     """One acquire.
 
     Attributes:
-        ahead: how many callers of the same process waited for the lock or held it on arrival.
+        ahead: how many callers of the same process waited for the lock or held it on arrival, or arrived
+            during this call's first attempt and were served first.
         was_queued: whether the process waited for the lock, and others have been waiting ever since it got
             it. Otherwise the process may have found the queue empty, or skipped it.
+        backing_off: the processes that were letting others go first when this call got the lock.
     """
 
     process: int
     arrived_ns: int
     ahead: int
     was_queued: bool = False
+    backing_off: frozenset[int] = frozenset()
 
 
 def draw_load(rng: Random) -> Load:
@@ -73,6 +79,7 @@ class Overtaking(Simulation):
         served: the calls, in the order in which they got the lock.
         present: for each process, how many of its callers wait for the lock or hold it.
         released_ns: when the latest block ended.
+        backoff_ends_ns: for each process, when its latest backoff ends.
     """
 
     def __init__(self, seed: int, events: int) -> None:
@@ -89,6 +96,7 @@ class Overtaking(Simulation):
         self.served: list[Call] = []
         self.present = Counter[int]()
         self.released_ns = 0
+        self.backoff_ends_ns: dict[int, int] = {}
 
     # ---- clients ----
 
@@ -127,7 +135,21 @@ class Overtaking(Simulation):
 
     # ---- invariants ----
 
+    def note_backoff(self, queue: Queue) -> None:
+        process = queue.engine.nodes[0].port // PORTS_PER_PROCESS - 1
+        self.backoff_ends_ns[process] = min(queue.yields_until_ns, self.world.now + MAX_BACKOFF_NS)
+
+    def note_simultaneous_calls(self, call: Call) -> None:
+        """Count ``call`` as ahead of the calls that its process made just before it, and that still wait.
+        Callers join their process's queue in the order in which their first attempts end.
+        """
+        for earlier in self.waiting[: self.waiting.index(call)]:
+            if earlier.process == call.process and call.arrived_ns <= earlier.arrived_ns + JOIN_NS:
+                earlier.ahead += 1
+                self.seen["simultaneous calls reordered"] += 1
+
     def note_grant(self, call: Call) -> None:
+        self.note_simultaneous_calls(call)
         self.waiting.remove(call)
         joined_ns = self.released_ns - JOIN_NS
         others_wait = any(
@@ -136,6 +158,12 @@ class Overtaking(Simulation):
         kept_lock = bool(self.served) and self.served[-1].process == call.process
         has_waited = self.served[-1].was_queued if kept_lock else call.arrived_ns < joined_ns
         call.was_queued = has_waited and others_wait
+        call.backing_off = frozenset(
+            process
+            for process, ends_ns in self.backoff_ends_ns.items()
+            if process != call.process and self.world.now < ends_ns
+        )
+        self.seen["grants during a backoff"] += bool(call.backing_off)
 
         self.check(call)
         self.served.append(call)
@@ -148,7 +176,7 @@ class Overtaking(Simulation):
         later = Counter(
             (other.process, other.was_queued)
             for other in self.served
-            if other.arrived_ns > call.arrived_ns + JOIN_NS
+            if other.arrived_ns > call.arrived_ns + JOIN_NS and call.process not in other.backing_off
         )
         self.seen["overtaken"] += bool(later)
 
@@ -164,7 +192,14 @@ class Overtaking(Simulation):
                 )
 
     async def run(self) -> None:
-        await asyncio.gather(*map(self.run_process, range(len(self.loads))))
+        yield_turn = Queue.yield_turn
+
+        def yield_and_record(queue: Queue, hold_ns: int) -> None:
+            yield_turn(queue, hold_ns)
+            self.note_backoff(queue)
+
+        with patch.object(Queue, "yield_turn", yield_and_record):
+            await asyncio.gather(*map(self.run_process, range(len(self.loads))))
         await redbolt.asyncio.close()
 
 
