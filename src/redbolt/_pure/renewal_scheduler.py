@@ -37,7 +37,6 @@ __all__ = ["RenewalScheduler"]
 
 _MS: Final = 1_000_000
 _IDLE_TIMEOUT_NS = 30_000_000_000  # connections that are unused for this long are closed
-_MAX_SLACK_NS = 500_000_000
 _MAX_BATCH = 128  # the maximum number of leases per batch
 _BACKLOG_THRESHOLD = MAX_BACKLOG // 2  # above this many unanswered bytes, non-urgent renewals are deferred
 _MAX_READS = 8
@@ -323,7 +322,7 @@ class RenewalScheduler:
             if next_ns < when_ns:
                 when_ns = next_ns
                 if not renewal.failures:
-                    slack_ns = min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
+                    slack_ns = renewal.max_slack_ns()
         renewal.slack_ns = slack_ns
         renewal.heap_entry_id = number = self._next_id()
         if when_ns < NEVER:
@@ -415,7 +414,7 @@ class RenewalScheduler:
         if conn_set is None or not renewal.would_extend(now):
             self._schedule(renewal)
             return
-        late_ns = renewal.due_ns() + min(_MAX_SLACK_NS, renewal.lease_ms * _MS // 20)
+        late_ns = renewal.due_ns() + renewal.max_slack_ns()
         if now < late_ns and not renewal.failures and self._has_backlog(conn_set):
             self._is_throttled = True
             self._schedule(renewal)
