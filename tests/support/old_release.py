@@ -19,6 +19,7 @@ COMMITS = {
     "0.5.0": "1dc7b4a",
     "0.6.0": "27c4436",
     "0.7.0": "708caef",
+    "0.8.0": "b090849",
 }
 """The commit of each release, oldest first. Four releases had the version 0.1.0, so a suffix numbers them."""
 RELEASES = tuple(COMMITS)[1:]

@@ -31,9 +31,12 @@ OLD_LONG_TIMEOUTS = {
 DUMP_SCRIPT = """
 import pickle, sys
 from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._waiting.server_queue import keys_of_doors, keys_of_queue
+from redbolt._waiting import server_queue
+# Releases up to 0.7.0 call the function `keys_of_doors`.
+wake_up_keys_of = getattr(server_queue, "wake_up_keys_of", None) or server_queue.keys_of_doors
 key = sys.argv[1].encode()
-pickle.dump((QUEUE_LEAVE.variants[-1][1], (key, *keys_of_queue(key), *keys_of_doors(key))), sys.stdout.buffer)
+keys = key, *server_queue.keys_of_queue(key), *wake_up_keys_of(key)
+pickle.dump((QUEUE_LEAVE.variants[-1][1], keys), sys.stdout.buffer)
 """
 
 
@@ -91,8 +94,9 @@ def test_old_holder_wakes_new_waiter(release, engine_kind, valkey, monkeypatch):
 
 
 def test_new_holder_wakes_old_waiter(release, valkey):
+    timeouts = LONG_TIMEOUTS if release in old_release.since("0.8.0") else OLD_LONG_TIMEOUTS
     with OldProcess(release) as old, QueueFront(valkey.url, NAME) as front:
-        for path, value in OLD_LONG_TIMEOUTS.items():
+        for path, value in timeouts.items():
             old.create("unittest.mock.patch", path, value).start()
 
         check_wakes_on_both_keys(front, old.create("redbolt.Lock", valkey.url, NAME))
