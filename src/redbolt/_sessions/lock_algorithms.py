@@ -143,7 +143,7 @@ class SessionLock(SessionBase):
         """Return the claim that the caller already holds through this object at the start of an acquire.
 
         A lost claim is abandoned, since it may still block the acquire on the servers. If the acquire would
-        reenter that claim, `LockLost` is raised instead.
+        reenter that claim, `LockLost` is raised instead, unless ``owned()`` has already reported the loss.
         """
         claim = lease_of(self, caller)
         if claim is None or claim.grant.is_inherited:
@@ -151,7 +151,7 @@ class SessionLock(SessionBase):
         if claim.held:
             return claim if self._belongs_to_caller(claim, caller) else None
 
-        if self._is_reentrant and self._belongs_to_caller(claim, caller):
+        if self._is_reentrant and not claim.is_disowned and self._belongs_to_caller(claim, caller):
             raise self._lost_error(claim, claim.lost_reason)
         claim.grant.abandon()
         return None

@@ -141,7 +141,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
         Raises:
             NodesUnavailable: the servers did not answer.
         """
-        return self._is_owned(self._last_grant())
+        return self._check_owned(self._own_claim())
 
     def holder(self) -> Holder | None:
         """Ask the servers who holds the lock; None if it is free.
