@@ -278,7 +278,7 @@ def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
     lock, other_client_lock = any_server.lock(), any_server.other_client_lock()
     assert not lock.locked()
     assert not lock.owned()
-    with lock, lock:
+    with pytest.raises(LockLost), lock, lock:
         assert lock.locked()
         assert lock.owned()
         assert other_client_lock.locked()
@@ -290,9 +290,7 @@ def test_locked_and_owned_reflect_server_state(any_server: LockServer) -> None:
         any_server.ask("HSET", "name", "somebody else", 1)
         assert lock.locked()
         assert not lock.owned()
-        any_server.ask("DEL", "name")
-        any_server.ask("HSET", "name", owner_of(lock), 2)
-        assert lock.owned()
+        assert not lock.held
 
 
 @each_api

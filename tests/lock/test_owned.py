@@ -1,0 +1,175 @@
+"""``owned()`` records a loss only if a quorum is impossible and the holder has not begun a release."""
+
+import pytest
+
+import redbolt
+from redbolt import LockLost, NodesUnavailable
+from redbolt._engine.drivers import run
+from redbolt._holders.callers import calling_thread
+from redbolt._operations.queries import is_owner
+from tests.support.all_nodes import run_on_all, wait_for_writes
+from tests.support.clients import SLACK, eventually, raw
+
+NAME = "name"
+TIMEOUT = 10 * SLACK
+
+
+def owned_with_pauses(lock, before_request=lambda: None, after_reply=lambda: None):
+    """Run ``owned()``, and call the two functions where another thread could run."""
+    engine = lock._lock_engine
+
+    def paused():
+        operation = is_owner(lock, engine, calling_thread())
+        request = next(operation)
+        before_request()
+        yield request
+        after_reply()
+        return (yield from operation)
+
+    return run(paused(), engine)
+
+
+def lock_on(urls, engine_kind, **options):
+    options = {"engine": engine_kind, "node_timeout": TIMEOUT, "thread_local": False, **options}
+    return (
+        redbolt.Lock(urls[0], NAME, **options) if len(urls) == 1 else redbolt.RedLock(urls, NAME, **options)
+    )
+
+
+def delete_key(valkeys, count):
+    wait_for_writes(valkeys)
+    for server in list(valkeys)[:count]:
+        raw(server, "DEL", NAME)
+
+
+def test_refused_owned_logs_the_loss_once(make, valkey, caplog):
+    with pytest.raises(LockLost), make(valkey.url) as lock:
+        raw(valkey, "DEL", NAME)
+        assert not lock.owned()
+        assert caplog.messages == ["LockLost: lock 'name' is lost: its token is gone from the servers"]
+    assert len(caplog.messages) == 1
+
+
+def test_refused_owned_wakes_a_waiter_for_the_loss(valkey, engine_kind, background):
+    lock = lock_on([valkey.url], engine_kind, timeout=900)
+    lock.acquire()
+    lease = lock.lease
+    waiter = background.submit(lock.lost.wait, 3 * TIMEOUT)
+    eventually(lambda: lease._awaited)
+    raw(valkey, "DEL", NAME)
+    assert not lock.owned()
+    assert waiter.result(TIMEOUT)
+
+
+def test_redlock_stays_held_without_a_minority_of_its_keys(make, valkeys):
+    with make([server.url for server in valkeys]) as lock:
+        delete_key(valkeys, 2)
+        assert lock.owned()
+        assert lock.held
+        assert run_on_all(valkeys, "EXISTS", NAME) == [0, 0, 1, 1, 1]
+
+
+def test_refused_owned_deletes_the_remaining_keys_of_a_redlock(make, valkeys):
+    lock = make([server.url for server in valkeys], timeout=900)
+    lock.acquire()
+    delete_key(valkeys, 3)
+    assert not lock.owned()
+    eventually(lambda: not any(run_on_all(valkeys, "EXISTS", NAME)))
+
+
+def test_refused_owned_deletes_the_keys_of_a_lock_that_lists_its_servers_in_another_order(
+    valkeys, engine_kind
+):
+    urls = [server.url for server in valkeys]
+    outer, inner = (
+        redbolt.ReentrantRedLock(each, NAME, 900, engine=engine_kind) for each in (urls, urls[::-1])
+    )
+    outer.acquire()
+    delete_key(valkeys, 3)
+    assert not inner.owned()
+    assert not outer.held
+    eventually(lambda: not any(run_on_all(valkeys, "EXISTS", NAME)))
+
+
+def test_refused_owned_keeps_the_key_of_a_new_holder_with_the_same_token(valkey, engine_kind):
+    old, new = (lock_on([valkey.url], engine_kind) for _ in range(2))
+    old.acquire(token="worker-1")
+    raw(valkey, "DEL", NAME)
+    assert not owned_with_pauses(old, after_reply=lambda: new.acquire(blocking=False, token="worker-1"))
+    assert old.lost
+    assert new.reacquire()  # a write, which follows any delete of the token
+    new.release()
+
+
+@pytest.mark.parametrize("confirm_release", [True, False])
+def test_owned_that_a_release_overtakes_reports_no_loss(urls, valkeys, engine_kind, confirm_release, caplog):
+    lock = lock_on(urls, engine_kind, confirm_release=confirm_release)
+    lock.acquire()
+    lost = lock.lost
+
+    def release():
+        lock.release()
+        eventually(lambda: not any(run_on_all(valkeys, "EXISTS", NAME)))
+
+    assert not owned_with_pauses(lock, release)
+    assert not lost
+    assert not caplog.messages
+
+
+def test_owned_reports_no_loss_while_a_release_awaits_its_reply(
+    valkey, proxy, engine_kind, background, caplog
+):
+    lock = lock_on([proxy.url], engine_kind)
+    with lock:  # loads the scripts, so that the next release takes one request
+        pass
+    lock.acquire()
+    lost = lock.lost
+    releases = []
+
+    def begin_release():
+        proxy.hold("down")
+        releases.append(background.submit(lock.release))
+        eventually(lambda: not raw(valkey, "EXISTS", NAME))
+        proxy.clear_faults()
+
+    assert not owned_with_pauses(lock, begin_release)
+    releases[0].result(TIMEOUT)
+    assert not lost
+    assert not caplog.messages
+
+
+def test_owned_that_a_hand_off_overtakes_leaves_the_next_holder_alone(urls, engine_kind, background, caplog):
+    lock, successor = (lock_on(urls, engine_kind) for _ in range(2))
+    lock.acquire()
+    lost = lock.lost
+    waiter = background.submit(successor.acquire)
+    eventually(lambda: lock.waiting)
+
+    def hand_off():
+        lock.release()
+        assert waiter.result(TIMEOUT)
+
+    assert not owned_with_pauses(lock, hand_off)
+    assert not lost
+    assert successor.owned()
+    successor.release()
+    assert not caplog.messages
+
+
+def test_owned_that_overlaps_a_change_of_the_hold_count_is_true(valkey, engine_kind):
+    with redbolt.ReentrantLock(valkey.url, NAME, engine=engine_kind) as lock:
+        assert owned_with_pauses(lock, lock.acquire, lock.release)
+
+
+def test_outage_during_owned_is_no_loss(make, valkey, proxy):
+    with make(proxy.url) as lock:
+        proxy.refuse()
+        proxy.reset_connections()
+        with pytest.raises(NodesUnavailable):
+            lock.owned()
+        assert lock.held
+        assert not lock.lost.is_set()
+
+        proxy.clear_faults()
+        eventually(lambda: not lock._lock_engine.unavailable())
+        assert lock.owned()
