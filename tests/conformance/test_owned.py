@@ -1,7 +1,13 @@
 """If ``owned()`` finds the lock gone from the servers, the holder has lost it, and can acquire it again."""
 
-from redbolt import LockLost
+from contextlib import suppress
+
+import pytest
+
+from redbolt import LockLost, NodesUnavailable
 from tests.conformance.cases import rule
+from tests.conformance.scenario import TIMEOUT
+from tests.conformance.test_unanswered_release import proxies  # noqa: F401
 from tests.support.clients import eventually
 
 
@@ -74,3 +80,41 @@ def test_compat_lock_is_owned_again_if_its_key_returns(scenario):
     scenario.servers.restore(snapshot)
     assert hold.do(lambda lock: lock.owned())
     assert hold.leave() is None
+
+
+def disconnect(scenario, proxies):  # noqa: F811
+    scenario.servers.wait_for_writes()
+    for proxy in proxies:
+        proxy.refuse()
+        proxy.reset_connections()
+
+
+@rule("direct", has_owned, features={"renewal"})
+def test_outage_during_owned_is_no_loss_and_its_error_asks_for_a_release(proxies, scenario):  # noqa: F811
+    def is_owned():
+        with suppress(NodesUnavailable):
+            return hold.do(lambda lock: lock.owned())
+
+    hold = scenario.enter(*scenario.object_entries[0])
+    disconnect(scenario, proxies)
+    with pytest.raises(NodesUnavailable, match=r"\. The lock is still held, and must be released$"):
+        hold.do(lambda lock: lock.owned())
+    assert hold.do(lambda lock: lock.held)
+
+    for proxy in proxies:
+        proxy.clear_faults()
+    eventually(is_owned, TIMEOUT)
+    assert hold.leave() is None
+
+
+@rule("direct", lambda lock_type: lock_type.name == "Lock", lacks={"renewal"})
+def test_error_of_owned_asks_for_a_release_after_the_session_timeout(proxies, scenario):  # noqa: F811
+    """On ZooKeeper, the query is retried for longer than the lock is valid."""
+    hold = scenario.enter(*scenario.object_entries[0])
+    disconnect(scenario, proxies)
+    with pytest.raises(NodesUnavailable, match=r"\. The lock is lost, but must still be released$"):
+        hold.do(lambda lock: lock.owned())
+
+    for proxy in proxies:
+        proxy.clear_faults()
+    assert isinstance(hold.leave(), LockLost)

@@ -6,7 +6,7 @@ import redbolt
 from redbolt import LockLost, NodesUnavailable
 from redbolt._engine.drivers import run
 from redbolt._holders.callers import calling_thread
-from redbolt._operations.queries import is_owner
+from redbolt._operations.queries import check_owned
 from tests.support.all_nodes import run_on_all, wait_for_writes
 from tests.support.clients import SLACK, eventually, raw
 
@@ -19,7 +19,7 @@ def owned_with_pauses(lock, before_request=lambda: None, after_reply=lambda: Non
     engine = lock._lock_engine
 
     def paused():
-        operation = is_owner(lock, engine, calling_thread())
+        operation = check_owned(lock, engine, calling_thread())
         request = next(operation)
         before_request()
         yield request
@@ -161,15 +161,15 @@ def test_owned_that_overlaps_a_change_of_the_hold_count_is_true(valkey, engine_k
         assert owned_with_pauses(lock, lock.acquire, lock.release)
 
 
-def test_outage_during_owned_is_no_loss(make, valkey, proxy):
-    with make(proxy.url) as lock:
+def test_error_of_owned_does_not_ask_for_a_release_that_has_succeeded(valkey, proxy, engine_kind):
+    lock = lock_on([proxy.url], engine_kind)
+    lock.acquire()
+
+    def release_and_disconnect():
+        lock.release()
         proxy.refuse()
         proxy.reset_connections()
-        with pytest.raises(NodesUnavailable):
-            lock.owned()
-        assert lock.held
-        assert not lock.lost.is_set()
 
-        proxy.clear_faults()
-        eventually(lambda: not lock._lock_engine.unavailable())
-        assert lock.owned()
+    with pytest.raises(NodesUnavailable) as caught:
+        owned_with_pauses(lock, release_and_disconnect)
+    assert "still held" not in str(caught.value)

@@ -139,7 +139,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
         """Ask the servers whether the caller still holds the lock.
 
         Raises:
-            NodesUnavailable: the servers did not answer.
+            NodesUnavailable: the servers did not answer. The lock must still be released.
         """
         return self._check_owned(self._own_claim())
 
