@@ -7,12 +7,17 @@ computed from the result of the previous one.
 The writers wait in order of arrival. No mutex is used, because a signal handler or a finalizer may run at any
 point. A writer that cannot continue is *skipped*: the next one goes ahead, and both writes may be in flight.
 A release never waits here. Its delete follows the write, and an extension never creates the token.
+
+Calls that set the same TTL share a write. A call that finds such a writer still waiting does not join the
+list: it *follows* that writer, and takes its outcome. If the writer leaves without one, its followers start
+again.
 """
 
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Final, TypeVar
+from copy import copy
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
@@ -20,6 +25,7 @@ from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Sender, Sleep, Wait, WakeEvent
 from redbolt._redis.quorum import FAULT, UNDECIDED
 from redbolt._redis.timeouts import EncodedTimeout, max_timeout_ns
+from redbolt.errors import NodesUnavailable, SetupError
 
 if TYPE_CHECKING:
     import weakref
@@ -27,7 +33,14 @@ if TYPE_CHECKING:
 
     from redbolt.lease import Lease
 
-__all__ = ["QUEUED_BEHIND", "Writer", "backoff_before_retry", "is_being_written", "run_in_order"]
+__all__ = [
+    "QUEUED_BEHIND",
+    "Writer",
+    "backoff_before_retry",
+    "is_being_written",
+    "run_in_order",
+    "run_shared",
+]
 
 T = TypeVar("T")
 
@@ -54,8 +67,11 @@ class Writer:
 
     __slots__ = (
         "_first_in_line_since_ns",
+        "_followers",
         "_key",
         "_loop",
+        "_outcome",
+        "_pending_request",
         "_thread",
         "_timeout_ns",
         "_token",
@@ -78,6 +94,9 @@ class Writer:
         self._wake_event: WakeEvent | None = None
         self._write: tuple[Lease, int, int] | None = None
         self._first_in_line_since_ns = 0
+        self._pending_request: object = None  # None once the write may have been sent
+        self._followers: list[WakeEvent] = []
+        self._outcome: Any = None
         self.is_nested = False
 
     @property
@@ -101,20 +120,59 @@ class Writer:
             ahead = self._writers_ahead()
             if not ahead:
                 if not self.is_skipped:
+                    self._pending_request = None
                     return
             elif self._wake_event is None:
                 self._wake_event = sender.wake_event()  # look again, since a writer may have left meanwhile
             elif check_ns := self._skip_stuck(ahead, until_ns):
                 yield Wait(self._wake_event, check_ns)
 
+    def follow(self, sender: Sender, request: object) -> Operation[Any]:
+        """Return the outcome of a waiting writer with an equal ``request``. If there is no such writer,
+        return None, and let later calls follow this one.
+        """
+        while (leader := self._find_leader(request)) is not None:
+            wake_event = sender.wake_event()
+            leader._followers.append(wake_event)
+            while leader._outcome is None and not leader.is_skipped:
+                if check_ns := self._skip_stuck([*leader._writers_ahead(), leader], NEVER):
+                    yield Wait(wake_event, check_ns)
+                process.check_process()
+            if leader._outcome is not None:
+                return leader._outcome
+        self._pending_request = request
+        return None
+
+    def _find_leader(self, request: object) -> Writer | None:
+        process.check_process()
+        for other in self._writers.copy():
+            if other._token == self._token and other._key == self._key and other._pending_request == request:
+                return other
+        return None
+
+    def lead(self, operation: Operation[T]) -> Operation[T]:
+        """Run an operation, and keep its result or the servers' failure for the followers."""
+        try:
+            result = yield from operation
+        except (NodesUnavailable, SetupError) as error:
+            self._share(copy(error))  # the copy has no traceback, which would refer to this writer
+            raise
+        self._share(result)
+        return result
+
+    def _share(self, outcome: object) -> None:
+        # A write that overlaps another may fail for that reason alone.
+        if not self.is_nested and not self.is_skipped:
+            self._outcome = outcome
+
     def _writers_ahead(self) -> list[Writer]:
-        ahead = []
+        ahead: list[Writer] = []
         for other in self._writers.copy():
             if other is self:
-                break
+                return ahead
             if other._token == self._token and other._key == self._key:
                 ahead.append(other)
-        return ahead
+        return []  # this writer has left, or was skipped
 
     def _skip_stuck(self, ahead: list[Writer], until_ns: int) -> int:
         """Skip a writer that cannot continue, and return 0. If there is none, return when to check again."""
@@ -175,12 +233,14 @@ class Writer:
         return backoff_before_retry(spent_ns, left_ns) if is_queued and left_ns > 0 else None
 
     def leave(self) -> None:
-        """Leave the list, and wake the next writer. Idempotent."""
+        """Leave the list, and wake the followers and the next writer. Idempotent."""
         if self in self._writers:
             try:
                 self._writers.remove(self)
             except ValueError:
                 pass  # another thread has just skipped this writer
+        for wake_event in self._followers:
+            wake_event.wake()
         for other in self._writers.copy():
             if other._token == self._token and other._key == self._key:
                 if other._wake_event is not None:
@@ -202,6 +262,18 @@ def run_in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
     except BaseException:
         writer.leave()  # a signal handler may have interrupted the first call
         raise
+
+
+def run_shared(writer: Writer, sender: Sender, request: object, operation: Operation[T]) -> Operation[T]:
+    """Like `run_in_order`, but take the outcome of a call with an equal ``request`` whose write has not been
+    sent yet. ``request`` must cover the TTL, the servers and every setting that affects the outcome.
+    """
+    outcome: T | None = yield from writer.follow(sender, request)
+    if outcome is None:
+        return (yield from run_in_order(writer, writer.lead(operation)))
+    if isinstance(outcome, Exception):
+        raise copy(outcome)
+    return outcome
 
 
 def is_being_written(lease: Lease) -> bool:
