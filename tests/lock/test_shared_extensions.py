@@ -194,7 +194,7 @@ def test_work_for_each_call_does_not_grow_with_the_number_of_calls(valkey, engin
 
 
 def run_with_shared_write_in_flight(proxy, engine_kind, monkeypatch, check):
-    """Call ``check(lock, tasks)`` once the first of ten tasks has sent a write for all. The proxy holds it."""
+    """Call ``check(lock, tasks)`` once the first of ten tasks sends a write for all. The proxy holds it."""
     set_ttl = extending._set_ttl
 
     async def main():

@@ -55,6 +55,8 @@ _LOOP_CHECK_INTERVAL_NS: Final = 100_000_000  # nothing signals that another eve
 
 # The writers, by the hash of their token. The lists are permanent, so that no thread joins a discarded one.
 _writer_lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
+# The writers that were skipped by a call in their own thread, such as a signal handler's, and have not resumed.
+_interrupted_writers: Final[set[Writer]] = set()
 
 
 class Writer:
@@ -115,6 +117,8 @@ class Writer:
             process.check_process()
             if self.is_skipped:
                 self._first_in_line_since_ns = 0
+                _interrupted_writers.discard(self)
+                self.is_nested |= any(map(self._blocks, _interrupted_writers.copy()))
                 self._writers.append(self)
 
             ahead = self._writers_ahead()
@@ -194,7 +198,14 @@ class Writer:
         if stuck is None:
             return check_ns
         stuck._skip()
+        if stuck is first and self.is_nested and self._blocks(stuck):
+            _interrupted_writers.add(stuck)  # the handler may extend the lease again
         return 0
+
+    def _blocks(self, other: Writer) -> bool:
+        """Return whether another writer of the token cannot continue before this call returns."""
+        shares_loop = self._loop is not None and other._loop is self._loop
+        return other._token == self._token and other._thread == self._thread and not shares_loop
 
     def _skip(self) -> None:
         self._cap_validity()
@@ -234,6 +245,7 @@ class Writer:
 
     def leave(self) -> None:
         """Leave the list, and wake the followers and the next writer. Idempotent."""
+        _interrupted_writers.discard(self)
         if self in self._writers:
             try:
                 self._writers.remove(self)
@@ -291,6 +303,7 @@ def backoff_before_retry(spent_ns: int, left_ns: int) -> Sleep:
 def _forget_writers() -> None:
     for writers in _writer_lists:
         writers.clear()
+    _interrupted_writers.clear()
 
 
 process.on_fork(_forget_writers)
