@@ -55,7 +55,7 @@ _LOOP_CHECK_INTERVAL_NS: Final = 100_000_000  # nothing signals that another eve
 
 # The writers, by the hash of their token. The lists are permanent, so that no thread joins a discarded one.
 _writer_lists: Final[tuple[list[Writer], ...]] = tuple([] for _ in range(256))
-# The writers that were skipped by a call in their own thread, such as a signal handler's, and have not resumed.
+# The writers that a call in their own thread, such as a signal handler, has skipped and still blocks.
 _interrupted_writers: Final[set[Writer]] = set()
 
 
