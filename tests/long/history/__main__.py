@@ -7,6 +7,7 @@ python -m tests.long.history --on cluster sentinel    # while slots move, and re
 python -m tests.long.history --on queue               # only the hot lock with default settings
 python -m tests.long.history --on turns               # only fairness among waiters, and a lock's idle time
 python -m tests.long.history --on pauses              # processes that pause for 3 to 50 seconds
+python -m tests.long.history --on extensions          # only concurrent extensions and forced unlocks
 python -m tests.long.history --on limiter             # only the limits and the utilisation of rate limiters
 python -m tests.long.history --on stock               # only the counts, reservations and log of a Stock
 python -m tests.long.history --on stock-twemproxy stock-upgrade  # a Stock via a proxy, or shared with 0.1.0-4
@@ -25,6 +26,7 @@ from functools import partial
 from redbolt import RedLock
 from redbolt.local import LocalNodes
 from tests.long.history.claims import non_increasing_fences, overlaps
+from tests.long.history.extensions import run_extensions_history
 from tests.long.history.fairness import run_fairness_history
 from tests.long.history.faults import FaultInjector
 from tests.long.history.hot_lock import run_hot_lock_history
@@ -33,6 +35,7 @@ from tests.long.history.limiter import run_limiter_history
 from tests.long.history.limiter_mutants import LIMITER_MUTANTS
 from tests.long.history.lock_worker import LOCK_NAMES
 from tests.long.history.mutants import (
+    EXTENSION_MUTANTS,
     FAIRNESS_HISTORY_MUTANTS,
     HISTORY_MUTANTS,
     HOT_LOCK_MUTANTS,
@@ -68,6 +71,7 @@ MIN_EVENT_COUNTS = {"acquired": 500, "contended": 20, "lost": 5}
 MIN_COUNT_PER_FAULT = 10
 MAX_HISTORIES = 4
 QUEUE, TURNS, STOCK, LIMITER, PAUSES = "queue", "turns", "stock", "limiter", "pauses"
+EXTENSIONS = "extensions"
 
 
 def run_default_history(seconds: float, mutant: str | None = None) -> list[HistoryResult]:
@@ -76,6 +80,8 @@ def run_default_history(seconds: float, mutant: str | None = None) -> list[Histo
     """
     if mutant in LIMITER_MUTANTS:
         return run_named_history(LIMITER, seconds, mutant)
+    if mutant in EXTENSION_MUTANTS:
+        return run_named_history(EXTENSIONS, seconds, mutant)
     if mutant in STOCK_MUTANTS:
         return run_named_history(STOCK, seconds, mutant)
     if mutant in (*HOT_LOCK_MUTANTS, *FAIRNESS_HISTORY_MUTANTS):
@@ -125,6 +131,8 @@ def run_named_history(name: str, seconds: float, mutant: str | None = None) -> l
         result = run_stock_history(name, seconds, mutant)
     elif name == PAUSES:
         result = run_pauses_history(seconds)
+    elif name == EXTENSIONS:
+        result = run_extensions_history(seconds, mutant)
     elif name == LIMITER:
         result = run_limiter_history(mutant)
     else:
@@ -195,7 +203,7 @@ def main() -> int:
     parser.add_argument(
         "--on",
         nargs="*",
-        choices=(*TOPOLOGIES, QUEUE, TURNS, *STOCK_HISTORIES, LIMITER, PAUSES),
+        choices=(*TOPOLOGIES, QUEUE, TURNS, *STOCK_HISTORIES, LIMITER, PAUSES, EXTENSIONS),
         help="the histories to record in place of the usual one",
     )
     args = parser.parse_args()
@@ -203,7 +211,7 @@ def main() -> int:
         passed = [run_until_conclusive(partial(run_named_history, group, args.seconds)) for group in args.on]
         return int(not all(passed))
     if args.mutants is None:
-        groups = [QUEUE, TURNS, *STOCK_HISTORIES, LIMITER]
+        groups = [QUEUE, TURNS, *STOCK_HISTORIES, LIMITER, EXTENSIONS]
         if TWEMPROXY is None:
             print("nutcracker is not installed, so no stock runs behind twemproxy")
             groups.remove("stock-twemproxy")

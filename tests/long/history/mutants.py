@@ -17,6 +17,7 @@ from redbolt._redis.commands import (
     ACQUIRE,
     HAND_OFF,
     MULTI_ACQUIRE,
+    REENTRANT_SET_COUNT,
     STOCK_ADD,
     STOCK_CANCEL,
     STOCK_CHANGE,
@@ -44,6 +45,7 @@ from tests.simulation.mutants import (
 )
 
 __all__ = [
+    "EXTENSION_MUTANTS",
     "FAIRNESS_HISTORY_MUTANTS",
     "HISTORY_MUTANTS",
     "HOT_LOCK_MUTANTS",
@@ -184,6 +186,13 @@ REMOVAL_MUTANTS = {
     "fence-without-clock": _fence_without_clock,
 }
 """The mutants that `tests.long.history.key_removals` detects."""
+EXTENSION_MUTANTS = {
+    "extension-keeps-ttl": partial(
+        _patch_script, REENTRANT_SET_COUNT, b"'pexpire', KEYS[1], ARGV[2]", b"'pttl', KEYS[1]"
+    ),
+    "extension-never-refused": partial(_patch_script, REENTRANT_SET_COUNT, b"return 0", b"return 1"),
+}
+"""The mutants that `tests.long.history.extensions` detects."""
 HOT_LOCK_MUTANTS = ("blind-quit", *_OUTAGE_MUTANTS)
 """The mutants that `tests.long.history.hot_lock` detects. The other queue mutants need the simulation's exact
 timing.
@@ -205,6 +214,7 @@ _ONLY_SIMULATED = _SIMULATED - {*HOT_LOCK_MUTANTS, *FAIRNESS_HISTORY_MUTANTS}
 HISTORY_MUTANTS = {
     **{name: one for name, one in MUTANTS.items() if name not in _ONLY_SIMULATED},
     **REMOVAL_MUTANTS,
+    **EXTENSION_MUTANTS,
     **_OUTAGE_MUTANTS,
     **STOCK_MUTANTS,
     "own-key": _reused_token,
