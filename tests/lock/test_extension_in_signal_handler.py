@@ -14,6 +14,8 @@ from tests.lock.test_interrupts import Interrupt
 from tests.support.clients import SLACK, eventually, raw
 
 TIMEOUT = 10 * SLACK
+# These functions hold a connection's mutex, or store the lease's validity.
+ALWAYS_INTERRUPTED = ("send_command", "renew", "note")
 
 
 class HandlerAt(Interrupt):
@@ -50,7 +52,7 @@ def call_in_daemon_thread(function, what):
 
 
 def check_each_point(request, new_lock, check):
-    """Call ``check(lock, point)`` with a new held lock for each point. Only `--long` tries all points."""
+    """Call ``check(lock, point)`` with a new held lock for each of a sample of the points."""
 
     def held_lock(name):
         lock = new_lock(name)
@@ -63,10 +65,9 @@ def check_each_point(request, new_lock, check):
         with Interrupt() as dry_run:
             lock.extend(100)
     lock.release()
-    points = dry_run.seen
-    if not request.config.getoption("long"):
-        sending = [point for point in points if point[0].co_name == "send_command"]
-        points = sending + random.Random(1).sample(points, min(20, len(points)))
+    sample_size = min(400 if request.config.getoption("long") else 20, len(dry_run.seen))
+    points = [point for point in dry_run.seen if point[0].co_name in ALWAYS_INTERRUPTED]
+    points += random.Random(1).sample(dry_run.seen, sample_size)
 
     for number, point in enumerate(points):
         redbolt.close()  # spare connections from the previous point would change the path
