@@ -231,16 +231,16 @@ def test_connect_result_works_as_a_client_and_has_the_decorators(url):
 def test_semaphore_ownership_errors_suggest_a_working_alternative(callers):
     semaphore, producer, worker = callers.lock("Semaphore", 3), callers.new(), callers.new()
     assert producer.do(semaphore.acquire)
-    with pytest.raises(LockError, match=r"object for each permit.*thread_local=False"):
+    with pytest.raises(LockError, match="create the semaphore with thread_local=False"):
         producer.do(semaphore.acquire)
-    with pytest.raises(LockError, match=r"object for each permit.*thread_local=False"):
+    with pytest.raises(LockError, match="create the semaphore with thread_local=False"):
         worker.do(semaphore.release)
     producer.do(semaphore.release)
 
-    permits = [callers.lock("Semaphore", 3, thread_local=False) for _ in range(3)]
-    assert all(producer.do(permit.acquire) for permit in permits)
-    for free, permit in enumerate(permits, 1):
-        worker.do(permit.release)
+    shared = callers.lock("Semaphore", 3, thread_local=False)
+    assert all(producer.do(shared.acquire) for _ in range(3))
+    for free in (1, 2, 3):
+        worker.do(shared.release)
         assert worker.do(semaphore.available) == free
 
 

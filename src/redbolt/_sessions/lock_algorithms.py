@@ -8,7 +8,7 @@ from functools import partial
 from types import MethodType
 from typing import Any, Final
 
-from redbolt._base import events
+from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
@@ -24,12 +24,13 @@ from redbolt._holders.blocks import (
     unhide_lease,
 )
 from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import Caller, lease_of, remove_lease, store_lease
+from redbolt._holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
 from redbolt._holders.labels import call_site_label
 from redbolt._holders.release_errors import report_release_error
 from redbolt._holders.reports import outcome_of_release, report_failure
 from redbolt._holders.with_statements import watch_block
+from redbolt._operations.ownership import PermitReservation, next_permit, permits_mutex
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.base import SessionBase
 from redbolt._sessions.claims import Claim
@@ -42,6 +43,7 @@ __all__ = ["SessionLock", "hold_count"]
 _claims: weakref.WeakValueDictionary[tuple[object, int, str], Claim] = weakref.WeakValueDictionary()
 _IDENTITY: Final = 0
 _KIND: Final = 2
+_MAX_LOST_PERMITS: Final = 64  # how many lost permits an object keeps for their late releases
 
 
 class SessionLock(SessionBase):
@@ -145,6 +147,10 @@ class SessionLock(SessionBase):
         A lost claim is abandoned, since it may still block the acquire on the servers. If the acquire would
         reenter that claim, `LockLost` is raised instead, unless ``owned()`` has already reported the loss.
         """
+        if self._allows_many_permits:
+            self._abandon_lost_permits()
+            return None
+
         claim = lease_of(self, caller)
         if claim is None or claim.grant.is_inherited:
             return None
@@ -155,6 +161,16 @@ class SessionLock(SessionBase):
             raise self._lost_error(claim, claim.lost_reason)
         claim.grant.abandon()
         return None
+
+    def _abandon_lost_permits(self) -> None:
+        """Free the lost permits on the servers. Keep the latest ones, so that releases report their loss."""
+        permits = [claim for key, claim in self._own_leases.copy().items() if key != ANY_OWNER]
+        lost = [claim for claim in permits if not (claim.held or claim.ended or claim.inherited)]
+        for claim in lost:
+            if not claim.grant.ended:
+                claim.grant.abandon()
+        for claim in lost[:-_MAX_LOST_PERMITS]:
+            remove_lease(self, claim)
 
     def _register_leak_warning(self, grant: SessionGrant, label: bytes) -> None:
         """Arrange for a warning if the grant is garbage collected, and so expires, without a release."""
@@ -189,9 +205,8 @@ class SessionLock(SessionBase):
         if own_claim is not None and self._thread_local and caller.is_current_caller(own_claim.key):
             if self._entry_kind == "permit":
                 raise LockError(
-                    f"this caller already holds a permit of {quoted(self.name)} through this object: create a"
-                    f" semaphore object for each permit, with thread_local=False if another {caller.noun}"
-                    " releases it"
+                    f"this caller already holds a permit of {quoted(self.name)} through this object: to hold"
+                    " several, create the semaphore with thread_local=False"
                 )
             raise LockError(
                 f"deadlock: this caller already holds lock {quoted(self.name)}, so it would wait for itself."
@@ -200,8 +215,11 @@ class SessionLock(SessionBase):
         return True
 
     def _register_claim(self, grant: SessionGrant, caller: Caller) -> Claim:
-        claim = Claim(self._server_key, grant, caller.owner)
-        store_lease(self, caller, claim)
+        claim = Claim(self._server_key, grant, caller.owner, caller.owner in self._owners_entering_blocks)
+        if self._allows_many_permits:
+            self._store_permit(claim, caller)
+        else:
+            store_lease(self, caller, claim)
         caller.note_request(claim)
 
         if self._thread_local and self._find_claim(caller, self._entry_kind) is None:
@@ -212,11 +230,30 @@ class SessionLock(SessionBase):
             claim.supervise(self._on_lost and caller.wrap_on_lost(self._on_lost))
         return claim
 
+    def _store_permit(self, claim: Claim, caller: Caller) -> None:
+        """Store a permit under a key of its own. The latest permit is also the object's current claim."""
+        with permits_mutex():
+            claim._store(caller, self._own_leases, -process.number())
+            self._own_leases[ANY_OWNER] = claim
+
+    def _latest_claim(self, caller: Caller) -> Claim | None:
+        """Return `lease_of`. Among many permits, return the caller's latest, and never another caller's."""
+        if not self._allows_many_permits:
+            return lease_of(self, caller)
+        permit = next_permit(self, caller)
+        return permit if permit is not None and permit.owner == caller.owner else None
+
     # ---- releasing ----
 
     def _release_calls(self, claim: Claim | None = None) -> CallGenerator:
         """Release the lock once. A reentrant lock may stay held. ``claim`` defaults to the caller's."""
-        claim = claim or self._own_claim()
+        if claim is None and self._allows_many_permits:
+            with PermitReservation(self) as reservation:
+                yield from self._release_claim_calls(reservation.reserve(self._current_caller()))
+        else:
+            yield from self._release_claim_calls(claim or self._own_claim())
+
+    def _release_claim_calls(self, claim: Claim | None) -> CallGenerator:
         if claim is None or claim.ended or claim.grant.is_inherited:
             raise LockNotOwned(f"cannot release lock {quoted(self.name)}: {self._why_not_held()}")
 
@@ -245,7 +282,7 @@ class SessionLock(SessionBase):
         text = f"it is not held by this {noun}"
         if not self._thread_local or self._is_reentrant or self._entry_kind not in ("lock", "permit"):
             return text
-        what = "a semaphore object for each permit" if self._entry_kind == "permit" else "the lock"
+        what = "the semaphore" if self._entry_kind == "permit" else "the lock"
         return f"{text}; if another {noun} acquires it, create {what} with thread_local=False"
 
     def _report_release(self, claim: Claim, error: LockError | None) -> None:
@@ -258,13 +295,25 @@ class SessionLock(SessionBase):
     # ---- blocks ----
 
     def _enter_calls(self, anchor: object, bound: MethodType | None = None) -> CallGenerator:
-        if not (yield self.acquire):
+        if not (yield from self._acquire_for_block()):
             raise self._timeout_error((yield self.holder))
         caller = self._current_caller()
         block: Block[Claim] = Block(anchor, caller)
-        begin_block(self, block, lease_of(self, caller))
+        begin_block(self, block, self._latest_claim(caller))
         watch_block(bound, self, block)
         return self
+
+    def _acquire_for_block(self) -> CallGenerator:
+        """Call `acquire`. No other caller's release may take the new permit before its block has opened."""
+        if not self._allows_many_permits:
+            return (yield self.acquire)
+
+        owner = self._current_caller().owner
+        try:
+            self._owners_entering_blocks.add(owner)
+            return (yield self.acquire)
+        finally:
+            self._owners_entering_blocks.discard(owner)
 
     def _exit_calls(self, anchor: object, error: BaseException | None) -> CallGenerator:
         if self._is_caller_destroyed():
@@ -306,7 +355,10 @@ class SessionLock(SessionBase):
             return
 
         def release(claim: Claim | None) -> Any:
-            if claim is self._own_claim():
+            own = (
+                next_permit(self, self._current_caller()) if self._allows_many_permits else self._own_claim()
+            )
+            if claim is own:
                 return self.release()  # a subclass may override release()
             return self._run_calls(self._release_calls(claim or block.lease))
 
@@ -342,17 +394,21 @@ class SessionLock(SessionBase):
         The function releases what the caller acquires after this call, and forgets the blocks that it opens.
         """
         caller = self._current_caller()
-        before = lease_of(self, caller)
+        before = self._latest_claim(caller)
         count = 0 if before is None else before.count
         earlier = {block for block in self._open_blocks.copy() if block.caller is caller}
 
         def undo() -> None:
+            self._owners_entering_blocks.discard(caller.owner)
             for block in self._open_blocks.copy():
                 if block.caller is caller and block not in earlier:
                     block.watch = None
                     forget_block(self, block)
-            claim = lease_of(self, caller)
-            if claim is not None and claim.owner == caller.owner:
+            claim = self._latest_claim(caller)
+            if claim is None or claim.owner != caller.owner:
+                return
+            # If another caller has released the permit `before`, the latest one is an even older permit.
+            if before is None or claim.acquired_ns >= before.acquired_ns:
                 self._abandon_claim(claim, count + 1 if claim is before else 1)
 
         return undo
@@ -415,3 +471,7 @@ def _decrement_claim(lock: SessionLock, claim: Claim) -> None:
     claim.drop_hold()
     if claim.ended:
         remove_lease(lock, claim)
+        if lock._allows_many_permits:
+            with permits_mutex():
+                if lock._own_leases.get(ANY_OWNER) is claim:
+                    del lock._own_leases[ANY_OWNER]
