@@ -11,8 +11,8 @@ import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, LockNotOwned, NodesUnavailable
 from redbolt._engine.drivers import Request
+from redbolt._operations import by_key, write_order
 from redbolt._operations import extend as extending
-from redbolt._operations import write_order
 from redbolt.compat import redis_py
 from redbolt.compat.redis_py import _sender as compat_sender
 from tests.lock.test_concurrent_extensions import (
@@ -37,6 +37,7 @@ def writes(monkeypatch):
         return requests[-1]
 
     monkeypatch.setattr(extending, "Request", record)
+    monkeypatch.setattr(by_key, "Request", record)
     monkeypatch.setattr(compat_sender, "Request", record)
     return requests
 
@@ -120,6 +121,20 @@ def test_threads_share_a_write_that_is_sent_after_they_began(
         assert all(call.result(TIMEOUT) for call in calls)
         assert len(writes) == 1
         assert ttl_of(valkey) > 400
+
+
+def test_extensions_by_token_share_a_write_for_each_ttl(valkey, writes, engine_kind):
+    async def main():
+        locker = redbolt.asyncio.Locker(valkey.url, engine=engine_kind, node_timeout=TIMEOUT)
+        token = await locker.acquire(NAME, 50)
+        assert all(
+            await asyncio.gather(*[locker.extend(NAME, token, ttl) for ttl in [100] + [900, 300] * 50])
+        )
+        assert len(writes) == 3
+        assert await locker.release(NAME, token)
+        assert not any(await asyncio.gather(*[locker.extend(NAME, token, 100) for _ in range(5)]))
+
+    asyncio.run(main())
 
 
 def test_each_ttl_gets_a_write_of_its_own(valkey, writes, holding):
