@@ -43,7 +43,7 @@ def paused_at(owner, name, start):
         future = start()
         try:
             assert reached.wait(WAIT)
-            yield
+            yield future
         finally:
             resume.set()
         future.result(WAIT)
@@ -137,6 +137,17 @@ def test_block_whose_body_released_its_permit_frees_no_other_permit(callers, sem
         holder.do(leave)
     producer.do(semaphore.release)
     assert_all_released(producer, semaphore)
+
+
+def test_block_does_not_free_a_further_permit_that_its_body_acquired(callers, semaphore):
+    holder, worker = callers.new(), callers.new()
+    enter, leave = block_calls(semaphore)
+    holder.do(enter)
+    assert holder.do(semaphore.acquire)
+    holder.do(leave)
+
+    worker.do(semaphore.release)
+    assert_all_released(worker, semaphore)
 
 
 def check_forked_child_releases_only_its_own_permits(semaphore):

@@ -11,6 +11,7 @@ from tests.support.shared_permits import (  # noqa: F401
     assert_all_released,
     block_calls,
     check_forked_child_releases_only_its_own_permits,
+    test_block_does_not_free_a_further_permit_that_its_body_acquired,
     test_block_whose_body_released_its_permit_frees_no_other_permit,
     test_blocks_free_their_own_permits_in_any_order_and_from_any_caller,
     test_release_leaves_the_permit_of_an_exiting_block_alone,

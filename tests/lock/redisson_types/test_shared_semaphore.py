@@ -1,20 +1,25 @@
 """With ``thread_local=False``, each release of a semaphore frees exactly one permit."""
 
 import asyncio
+import threading
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._operations import steps
+from redbolt._operations import leases, ownership, steps
 from tests.support.clients import LONG_NODE_TIMEOUT, eventually
 from tests.support.shared_permits import (  # noqa: F401
     PERMITS,
+    WAIT,
     assert_all_released,
     block_calls,
     check_forked_child_releases_only_its_own_permits,
+    paused_at,
+    test_block_does_not_free_a_further_permit_that_its_body_acquired,
     test_block_whose_body_released_its_permit_frees_no_other_permit,
     test_blocks_free_their_own_permits_in_any_order_and_from_any_caller,
     test_release_leaves_the_permit_of_an_exiting_block_alone,
@@ -44,6 +49,47 @@ def start_of_release(semaphore):
 def start_of_block(semaphore):
     vars(semaphore)["_lock_steps"] = steps
     return steps, "begin_block"
+
+
+@pytest.mark.parametrize("paused_call", ["acquire", "release"])
+def test_permit_acquired_during_another_call_is_remembered(actors, semaphore, monkeypatch, paused_call):
+    class Permits(dict):
+        """A dict whose methods can be patched."""
+
+    def permits_mutex():
+        is_done_or_blocked.set()
+        return ownership.permits_mutex()
+
+    vars(semaphore).update(_lock_steps=steps, _own_leases=Permits())
+    slow, fast, is_done_or_blocked = actors.new(), actors.new(), threading.Event()
+    assert slow.do(semaphore.acquire)
+
+    place = (leases, "store_lease") if paused_call == "acquire" else (Permits, "pop")
+    with paused_at(*place, partial(slow.start, getattr(semaphore, paused_call))):
+        monkeypatch.setattr(leases, "permits_mutex", permits_mutex, raising=False)
+        acquiring = fast.start(semaphore.acquire)
+        acquiring.add_done_callback(lambda _: is_done_or_blocked.set())
+        assert is_done_or_blocked.wait(WAIT)
+    assert acquiring.result(WAIT)
+
+    for _ in range(3 if paused_call == "acquire" else 1):
+        fast.do(semaphore.release)
+    assert_all_released(fast, semaphore)
+
+
+def test_acquire_succeeds_if_a_worker_releases_its_permit_before_it_returns(actors, semaphore):
+    vars(semaphore)["_lock_steps"] = steps
+    slow, producer, worker = actors.new(), actors.new(), actors.new()
+    assert slow.do(semaphore.acquire)
+
+    acquire = partial(semaphore.acquire, blocking=False)
+    with paused_at(steps, "is_held", partial(slow.start, acquire)) as acquiring:
+        assert producer.do(semaphore.acquire)
+        for _ in range(2):
+            worker.do(semaphore.release)
+    assert acquiring.result()
+    worker.do(semaphore.release)
+    assert_all_released(worker, semaphore)
 
 
 @pytest.mark.parametrize("is_noticed", [False, True])
