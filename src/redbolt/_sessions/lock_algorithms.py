@@ -109,6 +109,7 @@ class SessionLock(SessionBase):
                 caller.note_reentry(own_claim)
                 own_claim.count += 1
                 claim = own_claim
+                self._listen_for_loss(claim, caller)
             elif self._entry_kind == "read" and (outer := self._find_claim(caller, "write", "read")):
                 caller.note_reentry(outer)
                 claim = self._register_claim(outer.grant, caller)
@@ -226,9 +227,15 @@ class SessionLock(SessionBase):
             _claims[self._lock_identity, caller.owner, self._entry_kind] = claim
         else:  # register the claim only so that `_holders_of` finds it
             _claims[self._lock_identity, id(claim), ""] = claim
-        if self._on_lost is not None or self._max_hold is not None:
-            claim.supervise(self._on_lost and caller.wrap_on_lost(self._on_lost))
+        self._listen_for_loss(claim, caller)
+        if self._max_hold is not None:
+            claim.supervise()
         return claim
+
+    def _listen_for_loss(self, claim: Claim, caller: Caller) -> None:
+        if self._on_lost is not None:
+            claim.add_listener(self._on_lost, caller.wrap_on_lost(self._on_lost))
+            claim.supervise()
 
     def _store_permit(self, claim: Claim, caller: Caller) -> None:
         """Store a permit under a key of its own. The latest permit is also the object's current claim."""
@@ -469,6 +476,8 @@ hold_count = property(_hold_count)
 def _decrement_claim(lock: SessionLock, claim: Claim) -> None:
     """Decrement a claim's reentrancy count. At zero, remove the claim from the lock object."""
     claim.drop_hold()
+    if lock._on_lost is not None and not claim.ended:
+        claim.drop_listener(lock._on_lost)
     if claim.ended:
         remove_lease(lock, claim)
         if lock._allows_many_permits:

@@ -1,0 +1,106 @@
+"""Rules for lock objects of one name that have different options. `tests/holder_model` generates more."""
+
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from redbolt import LockLost
+from tests.conformance.cases import rule
+from tests.conformance.test_features import lose_all_locks
+from tests.support.clients import eventually
+
+
+def lock_with(scenario, **options):
+    scenario.use(**options)
+    return scenario.reused_lock
+
+
+@rule("keys", features={"re-entry", "extend"})
+def test_outer_holder_sees_a_loss_that_a_nested_release_has_noticed(scenario):
+    lock = scenario.reused_lock
+    inner = lock_with(scenario, timeout=60)
+    with scenario.caller() as holder:
+        for each in (lock, lock, inner):
+            assert holder.do(each.acquire)
+        scenario.servers.erase()
+        for each in (inner, lock, lock):
+            with pytest.raises(LockLost):
+                holder.do(each.release)
+            assert holder.do(lambda: lock.lost.is_set())
+
+        assert holder.do(lock.acquire)
+        assert holder.do(lambda: (lock.hold_count, lock.lost.is_set())) == (1, False)
+        holder.do(lock.release)
+    assert scenario.is_free()
+
+
+@rule("keys", features={"re-entry", "on_lost"})
+def test_loss_calls_on_lost_of_each_unreleased_acquire_once(scenario, clock):
+    calls = []
+    outer, released, inner = (
+        lock_with(scenario, on_lost=lambda lease, reason, name=name: calls.append(name))
+        for name in ("outer", "released", "inner")
+    )
+    with scenario.caller() as holder:
+        for call in (outer.acquire, released.acquire, released.release, inner.acquire, inner.acquire):
+            holder.do(call)
+        lose_all_locks(scenario, clock)
+        eventually(lambda: {"outer", "inner"} <= set(calls))
+        for each in (inner, inner, outer):
+            with pytest.raises(LockLost):
+                holder.do(each.release)
+    assert sorted(calls) == ["inner", "outer"]
+
+
+@rule(features={"re-entry", "hand_over"})
+def test_max_hold_of_the_giver_does_not_return_after_a_nested_acquire(scenario, clock):
+    giver, adopter = lock_with(scenario, max_hold=35), lock_with(scenario, timeout=30)
+    with scenario.caller() as holder:
+        assert holder.do(giver.acquire)
+        holder.do(lambda: adopter.adopt(giver.lease.hand_over()))
+        for call in (adopter.acquire, adopter.release):
+            holder.do(call)
+        scenario.servers.wait_for_writes()
+        clock(19)
+        eventually(lambda: holder.do(adopter.left) > 20, what="the lease is renewed beyond 35 seconds")
+        holder.do(adopter.release)
+
+
+@rule("keys", lambda lock_type: lock_type.class_name in ("Lock", "RedLock"))
+@pytest.mark.parametrize("was_released", [True, False])
+def test_shared_object_keeps_a_lost_lease_for_its_holder_only_until_the_release(scenario, was_released):
+    lock = lock_with(scenario, thread_local=False)
+    with scenario.caller() as first, scenario.caller() as second:
+        assert first.do(lock.acquire)
+        scenario.servers.erase()
+        assert not first.do(lock.owned)
+        if was_released:
+            with pytest.raises(LockLost):
+                first.do(lock.release)
+
+        assert second.do(partial(lock.acquire, blocking=False))
+        if not was_released and "redis" in scenario.capabilities:
+            with pytest.raises(LockLost):
+                first.do(lock.release)
+            assert not scenario.is_free()
+        first.do(lock.release)
+    assert scenario.is_free()
+
+
+@rule(
+    "keys",
+    lambda lock_type: lock_type.class_name == "ReentrantLock",
+    features={"extend"},
+    callers=["threads"],
+)
+def test_transaction_raises_lock_lost_after_the_release_of_a_lost_nested_hold(scenario):
+    lock = scenario.reused_lock
+
+    def lose_the_lock_in_a_nested_block():
+        with lock.transaction(f"{{{lock.name}}}:data"), suppress(LockLost), lock:
+            scenario.servers.erase()
+            lock.reacquire()
+
+    with pytest.raises(LockLost):
+        lose_the_lock_in_a_nested_block()
