@@ -1,0 +1,96 @@
+"""Generated programs of one holder, checked against the manual. `make holder-programs` runs many more."""
+
+import logging
+import os
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field, replace
+from unittest.mock import patch
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+from tests.conformance.lock_types import BY_NAME
+from tests.conformance.servers import DEPLOYMENTS
+from tests.support.actors import Actor
+from tests.support.async_in_thread import LoopThread
+from tests.support.owners import TaskOwner, ThreadOwner
+
+from . import backends
+from .machine import Holder
+
+PROGRAMS = int(os.environ.get("HOLDER_PROGRAMS", "120"))
+SEED = int(os.environ.get("HOLDER_SEED", "0"))
+NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write read MultiLock"
+TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]
+
+pytestmark = pytest.mark.timeout(300 + PROGRAMS)
+
+
+@dataclass
+class Setting:
+    """What all programs of a test share. ``actors`` has two threads and two tasks."""
+
+    backend: object
+    types: dict
+    clock: object
+    actors: dict
+    warnings: list
+    counts: Counter = field(default_factory=Counter)
+
+
+@contextmanager
+def recorded_warnings():
+    """Keep redbolt's warnings in a list, and out of pytest's report: many programs lose their lock."""
+    logger, handler, lines = logging.getLogger("redbolt"), logging.Handler(logging.WARNING), []
+    handler.emit = lambda record: lines.append(record.getMessage())
+    with patch.object(logger, "handlers", [handler]), patch.object(logger, "propagate", False):
+        yield lines
+
+
+def types_on(server_fixture):
+    [deployment] = [each for each in DEPLOYMENTS if each.fixture == server_fixture]
+    offered = [each for each in TYPES if each.needs in deployment.capabilities]
+    return {each.name: replace(each, features=deployment.features(each)) for each in offered}
+
+
+def run_programs(backend, server_fixture, clock, count):
+    limits = settings(
+        max_examples=count,
+        stateful_step_count=12,
+        deadline=None,
+        database=None,
+        phases=[Phase.generate, Phase.shrink],
+        report_multiple_bugs=False,
+        suppress_health_check=list(HealthCheck),
+    )
+    with closing(backend), closing(LoopThread()) as loop, recorded_warnings() as lines, ExitStack() as stack:
+        actors = {
+            "threads": [Actor(stack.enter_context(ThreadOwner())) for _ in range(2)],
+            "tasks": [Actor(stack.enter_context(TaskOwner(loop))) for _ in range(2)],
+        }
+        setting = Setting(backend, types_on(server_fixture), clock, actors, lines)
+        run_state_machine_as_test(seed(SEED)(lambda: Holder(setting)), settings=limits)
+
+    print(f"seed {SEED}: {dict(setting.counts)}")
+    assert setting.counts["ended by a stall"] < count / 5
+
+
+@pytest.mark.parametrize("server_fixture", ["valkeys"])
+def test_a_holder_on_valkey_behaves_as_the_manual_says(forced_engine, servers, server_fixture, clock):
+    run_programs(backends.Redis(list(servers)[:3]), server_fixture, clock, PROGRAMS)
+
+
+@pytest.mark.optional
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("server_fixture", ["postgresql", "mariadb"])
+def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixture, clock):
+    run_programs(backends.Database(servers), server_fixture, clock, max(PROGRAMS // 40, 30))
+
+
+@pytest.mark.peers
+@pytest.mark.gate
+@pytest.mark.parametrize("server_fixture", ["zookeepers"])
+def test_a_holder_on_zookeeper_behaves_as_the_manual_says(servers, server_fixture, clock):
+    run_programs(backends.ZooKeeper(servers), server_fixture, clock, max(PROGRAMS // 80, 20))
