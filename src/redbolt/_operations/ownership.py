@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from itertools import chain
+from operator import attrgetter
 from typing import Generic, Protocol, Self, TypeVar
 
 from redbolt._base import process
@@ -86,11 +88,13 @@ def next_permit(lock: OwnableLock[P], caller: Caller) -> P | None:
     permit, or else the oldest permit that no ``with`` block owns. The permits of a parent process come last.
     """
     with permits_mutex():
-        permits = [permit for permit in lock._own_leases.copy().values() if _awaits_release(permit)]
-        permits = [permit for permit in permits if not permit.inherited] or permits
-        permits.sort(key=lambda permit: permit.acquired_ns)
-        own = [permit for permit in permits if permit.owner == caller.owner]
-        return own[-1] if own else next(filter(_is_outside_blocks, permits), None)
+        permits = sorted(lock._own_leases.copy().values(), key=attrgetter("acquired_ns"))
+        has_new = any(_awaits_release(permit) and not permit.inherited for permit in permits)
+        own = (permit for permit in reversed(permits) if permit.owner == caller.owner)
+        for permit in chain(own, filter(_is_outside_blocks, permits)):
+            if _awaits_release(permit) and not (has_new and permit.inherited):
+                return permit
+        return None
 
 
 def _awaits_release(permit: _Permit) -> bool:
