@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
 from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import Caller, OwnableLock, lease_of
+from redbolt._holders.callers import Caller, OwnableLock, lease_for_block, lease_of
 from redbolt._holders.lease_protocol import LeaseT
 from redbolt._holders.multi import release_all
 from redbolt._holders.with_statements import watch_block
@@ -32,7 +32,7 @@ def begin_blocks(
     """
     for lock in locks:
         block: Block[LeaseT] = Block(anchor, caller)
-        begin_block(lock, block, lease_of(lock, caller))
+        begin_block(lock, block, lease_for_block(lock, caller))
         watch_block(bound_exit, lock, block)
 
 

@@ -168,3 +168,49 @@ def test_forked_child_releases_only_its_own_permits(engine_kind, valkey):
     check_forked_child_releases_only_its_own_permits(
         redbolt.Semaphore(valkey.url, "name", PERMITS, thread_local=False, engine=engine_kind)
     )
+
+
+@pytest.mark.parametrize("is_multi", [False, True])
+def test_block_keeps_its_own_permit_if_another_is_acquired_before_it_opens(engine_kind, valkey, is_multi):
+    async def main():
+        base = redbolt.asyncio.MultiLock if is_multi else redbolt.asyncio.Semaphore
+
+        class Overtaken(base):
+            async def acquire(self, *arguments):
+                is_acquired = await super().acquire(*arguments)
+                may_overtake.set()
+                await has_overtaken.wait()
+                return is_acquired
+
+        async def overtake():
+            await may_overtake.wait()
+            await redbolt.asyncio.Semaphore.acquire(semaphore)
+            has_overtaken.set()
+            await has_exited.wait()
+            await semaphore.release()
+
+        may_overtake, has_overtaken, has_exited = (asyncio.Event() for _ in range(3))
+        other = asyncio.create_task(overtake())
+        semaphore_class = redbolt.asyncio.Semaphore if is_multi else Overtaken
+        semaphore = semaphore_class(valkey.url, "name", PERMITS, thread_local=False, engine=engine_kind)
+        async with Overtaken([semaphore]) if is_multi else semaphore:
+            assert await semaphore.available() == PERMITS - 2
+
+        has_exited.set()
+        await other
+        assert await semaphore.available() == PERMITS
+        await redbolt.asyncio.close()
+
+    asyncio.run(main())
+
+
+def test_release_does_not_examine_every_permit(engine_kind, valkey, monkeypatch):
+    semaphore = redbolt.Semaphore(valkey.url, "name", 20, thread_local=False, engine=engine_kind)
+    assert all(semaphore.acquire() for _ in range(20))
+    examined, original = set(), ownership._awaits_release
+    monkeypatch.setattr(ownership, "_awaits_release", lambda permit: examined.add(permit) or original(permit))
+
+    semaphore.release()
+    assert len(examined) <= 2
+    for _ in range(19):
+        semaphore.release()
