@@ -15,6 +15,7 @@ import sys
 from pathlib import Path
 
 import redbolt
+from redbolt._base.interpreter import can_detect_finished_generators
 from redbolt._engine.choice import load
 
 ENGINES = ("native", "pure")
@@ -48,6 +49,8 @@ def main() -> int:
         sys.exit(__doc__)
     if problem := find_engine_problem(wanted):
         sys.exit(problem)
+    if not can_detect_finished_generators():
+        sys.exit("redbolt cannot tell when a generator has ended on this Python")
     os.environ["REDBOLT_TEST_ENGINES"] = " ".join(wanted)
     keyword_filter = "not uvloop" if "native" in wanted else "not uvloop and not two_engines"
     command = [
