@@ -17,7 +17,7 @@ from types import FrameType
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._base.interpreter import has_finished, is_run_by_contextlib, running_generators
+from redbolt._base.interpreter import get_frame, has_finished, is_run_by_contextlib, running_generators
 from redbolt._holders import idle_blocks
 from redbolt._holders.callers import Caller, Lifetime, is_stored, lease_of
 from redbolt._holders.lease_protocol import AnyLease
@@ -44,6 +44,7 @@ class _GeneratorHold:
 
     Args:
         frames: the generator's frame, and those of the generators that entered it as a context manager.
+        is_block: whether an ``async with`` statement has made the acquire.
         on_end: called with a weak reference to the lease if the hold ends after its task.
     """
 
@@ -53,10 +54,12 @@ class _GeneratorHold:
         caller: Caller,
         lease: AnyLease,
         frames: tuple[FrameType, ...],
+        is_block: bool,
         on_end: Callable[[Any], object] | None,
     ) -> None:
         self.caller = caller
         self.lease = weakref.ref(lease)
+        self.is_block = is_block
         self._lock = weakref.ref(lock)
         self._frames = frames
         self._on_end = on_end
@@ -112,7 +115,7 @@ class GeneratorStep:
         holder_frames: the frames of the generators that hold the locks which this call acquires.
     """
 
-    __slots__ = ("_frames", "_is_acquire", "_lifetimes", "_task_caller", "holder_frames")
+    __slots__ = ("_frames", "_is_acquire", "_is_block", "_lifetimes", "_task_caller", "holder_frames")
 
     def __init__(self, task_caller: Caller, frames: tuple[FrameType, ...], is_acquire: bool) -> None:
         self._task_caller = task_caller
@@ -122,6 +125,7 @@ class GeneratorStep:
         # A generator that implements a context manager also acquires for the generator that enters it.
         count = next((n for n, frame in enumerate(frames, 1) if not is_run_by_contextlib(frame)), len(frames))
         self.holder_frames = frames[:count]
+        self._is_block = is_acquire and _is_entering_block(frames[count - 1])
 
     def caller_for(self, *locks: Any) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
@@ -132,21 +136,26 @@ class GeneratorStep:
         return caller
 
     def _holding_caller(self, lock: Any) -> Caller | None:
-        callers = [hold.caller for hold in self._holds_on(lock)]
-        if self._is_acquire and lock._reentry_name is None and not _is_read_write(lock):
-            # This acquire cannot re-enter. It waits for itself only if nobody else can release the lock.
-            callers = [
-                each
-                for each in callers
-                if each is self._task_caller
-                or (lock._is_per_caller and each.lifetime() in (None, *self._lifetimes))
-            ]
+        callers = [hold.caller for hold in self._holds_on(lock) if self._may_continue(hold, lock)]
 
         # Several callers may hold a shared lock, each through its own object.
         for caller in (*callers, self._task_caller) if callers else ():
             if lease_of(lock, caller) is not None:
                 return caller
         return callers[0] if callers and not hasattr(lock, "permits") else None
+
+    def _may_continue(self, hold: _GeneratorHold, lock: Any) -> bool:
+        """Return whether this call may act as the hold's caller. An acquire may not while that task can still
+        be using the lock, which the generator may have yielded to it.
+        """
+        if not self._is_acquire or hold.caller is self._task_caller:
+            return True
+        task = hold.caller.source()
+        has_ended = task is None or task.done()
+        if lock._reentry_name is not None or _is_read_write(lock):
+            return has_ended or hold.is_block
+        # This acquire cannot re-enter. It waits for itself only if nobody else can release the lock.
+        return has_ended and lock._is_per_caller
 
     def _holds_on(self, lock: Any) -> Iterator[_GeneratorHold]:
         """Yield the open holds of the running generators on the lock's key, latest first."""
@@ -160,7 +169,7 @@ class GeneratorStep:
         `_GeneratorHold`.
         """
         if (lease := lease_of(lock, caller)) is not None:  # None if `acquire` is a mock
-            _GeneratorHold(lock, caller, lease, self.holder_frames, on_end)
+            _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end)
         if len(holds_by_lease) > _sweep_threshold:
             _sweep()
 
@@ -176,6 +185,16 @@ class GeneratorStep:
         finally:
             if hold is not None and lease is not None and (lease.count < count or not hold.is_open()):
                 hold.drop()
+
+
+def _is_entering_block(generator: FrameType) -> bool:
+    """Return whether a running generator makes the current call through a context manager's entry."""
+    frame: FrameType | None = get_frame(1)
+    while frame is not None and frame is not generator:
+        if frame.f_code.co_name == "__aenter__":
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_read_write(lock: Any) -> bool:
