@@ -28,6 +28,7 @@ __all__ = [
     "holds_by_lease",
     "is_held_by_generator",
     "is_held_by_running_generator",
+    "is_used_by_generator",
 ]
 
 _MIN_SWEEP_THRESHOLD: Final = 64
@@ -77,6 +78,10 @@ class _GeneratorHold:
         lease = self.lease()
         if lease is None or lease.owner != self.caller.owner or not is_stored(self._lock(), lease):
             return False
+        return self.has_generator()
+
+    def has_generator(self) -> bool:
+        """Return whether the generator has not ended."""
         return not all(map(has_finished, self._frames))
 
     def drop(self) -> None:
@@ -130,9 +135,9 @@ class GeneratorStep:
     def caller_for(self, *locks: Any) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
         caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
-        if self._is_acquire and caller.lifetime() is None:
-            # Otherwise the renewal of a new lease would stop before the generator gets its hold.
-            self._lifetimes.append(Lifetime.resume(caller))
+        if self._is_acquire and caller is not self._task_caller:
+            # Otherwise the end of that task would stop the renewal of a new lease before it has its hold.
+            self._lifetimes.append(caller.lifetime() or Lifetime.resume(caller))
         return caller
 
     def _holding_caller(self, lock: Any) -> Caller | None:
@@ -205,6 +210,13 @@ def _is_read_write(lock: Any) -> bool:
 def is_held_by_generator(lease: AnyLease) -> bool:
     """Return whether a generator that has not ended holds this lease."""
     return any(hold.lease() is lease and hold.is_open() for hold in holds_by_lease.get(id(lease), [])[:])
+
+
+def is_used_by_generator(lease: AnyLease) -> bool:
+    """Like `is_held_by_generator`, but also True while the generator releases the lease."""
+    return any(
+        hold.lease() is lease and hold.has_generator() for hold in holds_by_lease.get(id(lease), [])[:]
+    )
 
 
 def is_held_by_running_generator(caller: Caller, key: bytes) -> bool:

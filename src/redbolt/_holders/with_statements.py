@@ -19,8 +19,9 @@ from typing import Any, Final, TypeVar, cast
 from redbolt._base.greenlets import original
 from redbolt._base.interpreter import bind, get_frame, is_in_with_instruction
 from redbolt._holders import idle_blocks
-from redbolt._holders.blocks import Block
+from redbolt._holders.blocks import Block, forget_block
 from redbolt._holders.callers import Caller
+from redbolt._holders.generators import is_used_by_generator
 from redbolt.errors import LockError
 
 __all__ = [
@@ -192,4 +193,10 @@ def end_block(lock: Any, block: Block[Any], count: int) -> None:
     of the block.
     """
     block.watch = None
-    lock._end_interrupted_block(block, count)
+    lease = block.lease
+    # The end of a task says nothing about a generator that is exiting the block in another task, or that
+    # continues in an outer block.
+    if lease is not None and is_used_by_generator(lease) and (block.anchor is None or lease.count > 1):
+        forget_block(lock, block)
+    else:
+        lock._end_interrupted_block(block, count)
