@@ -15,12 +15,7 @@ from redbolt._holders.call_drivers import await_calls, run_calls
 
 BUYERS, PAGE_VIEWS = 40, 6
 QUERY = sa.text("SELECT 1")
-MEMBERS = {
-    "guests": (),
-    "one member": (3,),
-    "half members": range(1, BUYERS, 2),
-    "members": range(BUYERS),
-}
+MEMBERS = {"guests": (), "one member": (3,)}
 """The indices of the buyers that query before they lock ("members"). The others ("guests") lock first."""
 CARTS = {"one item": ["hot"], "own item first": ["a{}", "hot"], "own item last": ["hot", "z{}"]}
 POOLS = {
@@ -57,14 +52,14 @@ class Workload:
             url = f"sqlite+aiosqlite:///{path}"
             self.engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **options)
 
-    def buy(self, number):
+    def buy(self, burst, number):
         yield lambda: self.sleep(number * 0.003)
         session = self.session_type(self.engine)
         try:
             if number in MEMBERS[self.scenario.members]:
                 yield lambda: session.execute(QUERY)
             for item in CARTS[self.scenario.cart]:
-                name = f"{self.path}:{item.format(number)}"
+                name = f"{self.path}:{burst}:{item.format(number)}"
                 lock = self.api.Lock(self.redis_url, name, blocking_timeout=2 * self.timeout)
                 yield lambda lock=lock: self.api.sqlalchemy.hold_until_commit(lock, session)
             yield lambda: session.execute(QUERY)
@@ -87,28 +82,28 @@ class Workload:
         finally:
             yield session.close
 
-    def requests(self):
+    def requests(self, burst):
         return [
-            *map(self.buy, range(BUYERS)),
+            *(self.buy(burst, number) for number in range(BUYERS)),
             *(self.page() for _ in range(PAGE_VIEWS * self.scenario.has_pages)),
         ]
 
     def errors(self):
-        """Run two bursts of requests, and return the errors of each burst."""
+        """Run two bursts of requests, each with new lock names, and return the errors of each burst."""
         if self.api is redbolt.asyncio:
             return asyncio.run(self.errors_of_tasks())
         with ThreadPoolExecutor(BUYERS + PAGE_VIEWS) as threads:
             bursts = []
-            for _ in range(2):
-                futures = [threads.submit(run_calls, request) for request in self.requests()]
+            for burst in range(2):
+                futures = [threads.submit(run_calls, request) for request in self.requests(burst)]
                 bursts.append([error for future in futures if (error := future.exception())])
         self.engine.dispose()
         return bursts
 
     async def errors_of_tasks(self):
         bursts = []
-        for _ in range(2):
-            results = await asyncio.gather(*map(await_calls, self.requests()), return_exceptions=True)
+        for burst in range(2):
+            results = await asyncio.gather(*map(await_calls, self.requests(burst)), return_exceptions=True)
             bursts.append([*filter(None, results)])
         await self.engine.dispose()
         return bursts

@@ -1,4 +1,6 @@
-"""Every workload on a SQLAlchemy pool is served, except those that the manual lists as limitations."""
+"""Bursts on a SQLAlchemy pool that `test_rushes.py` does not generate are served too: those without members,
+and those with second sessions.
+"""
 
 from itertools import product
 
@@ -11,23 +13,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forced_engine")]
 
 CI_SCENARIOS = [
     Scenario("guests", "own item first", True, True, "default pool"),
-    Scenario("one member", "own item first", True, True, "default pool"),
-    Scenario("half members", "own item last", False, True, "small pool"),
+    Scenario("one member", "own item last", True, True, "default pool"),
 ]
 
 
-def can_be_served(scenario):
-    """Return False if waiters can take every connection and leave none for a holder's second session."""
-    return not (scenario.has_second_session and len(MEMBERS[scenario.members]) > 1)
+def is_in_table(scenario):
+    """With a member, carts that lock their own item first can take every connection and leave none for a
+    second session. The manual states this limit.
+    """
+    return scenario.members == "guests" or (scenario.has_second_session and scenario.cart != "own item first")
 
 
 def check_workload(scenario, api, valkey, tmp_path):
-    first, second = Workload(scenario, api, valkey.url, tmp_path / "shop", timeout=10 * SLACK).errors()
-    assert second == []
-    # In other scenarios the first burst may fail: a session with several locks reserves a connection only
-    # after some caller has waited for a lock while holding a connection.
-    if scenario.members == "guests" or scenario.cart == "one item":
-        assert first == []
+    assert Workload(scenario, api, valkey.url, tmp_path / "shop", timeout=10 * SLACK).errors() == [[], []]
 
 
 @pytest.mark.gate(whole=True)
@@ -40,6 +38,6 @@ SCENARIOS = map(Scenario._make, product(MEMBERS, CARTS, (False, True), (False, T
 
 
 @pytest.mark.every_combination
-@pytest.mark.parametrize("scenario", [*filter(can_be_served, SCENARIOS)], ids=str)
+@pytest.mark.parametrize("scenario", [*filter(is_in_table, SCENARIOS)], ids=str)
 def test_each_supported_burst_on_a_shared_pool_serves_every_request(scenario, api, valkey, tmp_path):
     check_workload(scenario, api, valkey, tmp_path)

@@ -139,23 +139,32 @@ def test_timeout_after_yielding_the_lock_returns_the_connection(new_buyer, sql_e
     assert sql_engine.pool.checkedout() == 0
 
 
+def test_holder_takes_no_connection_from_an_idle_pool_before_any_connected_waiter(new_buyer, sql_engine):
+    new_buyer().hold_cart()
+    assert sql_engine.pool.checkedout() == 0
+
+
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-def test_holder_reserves_a_connection_if_the_lock_has_had_connected_waiters(new_buyer, sql_engine, valkey):
-    raw(valkey, "DEL", "busy")
-    new_buyer().hold("busy").result(10)
+def test_holder_of_any_lock_reserves_a_connection_after_a_connected_waiter(new_buyer, sql_engine):
+    new_buyer().hold("new item").result(10)
     assert sql_engine.pool.checkedout() == 1
 
 
 @pytest.mark.usefixtures("after_a_waiter_with_a_connection")
-def test_waiter_with_only_a_reserved_connection_does_not_make_holders_yield(new_buyer, sql_engine):
-    sql_engine.pool._max_overflow = 1
-    cart = new_buyer()
-    cart.hold("book").result(10)
-    waiting = cart.hold("busy")
-    eventually(lambda: cart.lock._wait_queue.waiters)
-    assert (sql_engine.pool.checkedout(), pools._state_of(sql_engine.pool).waiters) == (1, set())
-    raw(cart.url, "DEL", "busy")
-    assert waiting.result(10).held
+def test_every_waiting_cart_keeps_its_connection_after_a_connected_waiter(new_buyer, sql_engine, valkey):
+    sql_engine.pool._max_overflow = 2
+    waiting = {}
+    for number in range(3):
+        cart = new_buyer()
+        cart.hold(f"book-{number}").result(10)
+        raw(valkey, "SET", f"busy-{number}", "other", "PX", 100_000)
+        waiting[f"busy-{number}"] = cart.hold(f"busy-{number}")
+        eventually(lambda cart=cart: cart.lock._wait_queue.waiters)
+    connections = sql_engine.pool.checkedout()
+
+    raw(valkey, "DEL", *waiting)
+    assert all(future.result(10).held for future in waiting.values())
+    assert connections == 3
 
 
 def test_holder_waiting_for_the_pool_yields_even_if_the_pool_looks_free(new_buyer, sql_engine):
