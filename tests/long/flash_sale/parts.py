@@ -57,15 +57,15 @@ async def sell_in_task():
     _write_sale(count)
 
 
-def is_member():
+def is_member(share=0.8):
     """Whether this buyer queries the database before it locks."""
-    return random.random() < 0.8
+    return random.random() < share
 
 
-def look_up_member():
+def look_up_member(share=0.8):
     from django.db import connection
 
-    if is_member():
+    if is_member(share):
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
 
@@ -93,7 +93,7 @@ def order():
     return f"INSERT INTO orders VALUES ({buyer()})"
 
 
-def django_app(view, **arguments):
+def django_app(view, has_pool=False, **arguments):
     """Serve a view at /buy. A sync view runs under ATOMIC_REQUESTS."""
     from django.conf import settings
     from django.core.asgi import get_asgi_application
@@ -105,12 +105,13 @@ def django_app(view, **arguments):
 
     is_async = asyncio.iscoroutinefunction(view)
     urls = types.ModuleType("urls")
+    database = django_database(os.environ["SHOP_DATABASE"]) | {"ATOMIC_REQUESTS": not is_async}
+    if has_pool:
+        database["OPTIONS"] = {"pool": True}
     settings.configure(
         ROOT_URLCONF=urls,
         ALLOWED_HOSTS=["*"],
-        DATABASES={
-            "default": django_database(os.environ["SHOP_DATABASE"]) | {"ATOMIC_REQUESTS": not is_async}
-        },
+        DATABASES={"default": database},
         CACHES={
             "default": {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": os.environ["SHOP_REDIS"]}
         },

@@ -25,6 +25,7 @@ class Shop(NamedTuple):
     body: str = ""
     order_id: str = ""  # the buyer's order, if the shop sells from a Stock
     buyers_per_sale: int = 1
+    threads: int = 4  # of each gunicorn worker
 
 
 def replace_all(code, *replacements):
@@ -108,6 +109,16 @@ def django_until_commit():
     )
     code = insert_before(code, "lock = ", "parts.look_up_member()")
     return Shop("wsgi", code + "app = parts.django_app(pay, order=17)")
+
+
+def with_django_pool(shop):
+    """Put a shop on Django's pool of four connections, with ten threads. Half its buyers are members."""
+    code = replace_all(
+        shop.code,
+        *("parts.look_up_member()", "parts.look_up_member(share=0.5)"),
+        *("parts.django_app(", "parts.django_app(has_pool=True, view="),
+    )
+    return shop._replace(code=code, threads=10)
 
 
 def django_async_view():

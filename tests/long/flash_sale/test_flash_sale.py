@@ -38,7 +38,7 @@ from tests.long.flash_sale import parts
 from tests.until_commit.settings import sqlalchemy_url
 """
 SERVERS = {
-    "wsgi": "gunicorn --bind fd://{} --workers 4 --threads 4 --preload --no-control-socket shop:served",
+    "wsgi": "gunicorn --bind fd://{} --workers 4 --threads {} --preload --no-control-socket shop:served",
     "asgi": "uvicorn --fd {} --lifespan off --no-access-log shop:served",
 }
 
@@ -46,7 +46,8 @@ SERVERS = {
 @contextmanager
 def serving(shop, folder, environment):
     with socket.create_server(("127.0.0.1", 0), backlog=2 * BUYERS) as listener:
-        command = [sys.executable, "-m", *SERVERS[shop.interface].format(listener.fileno()).split()]
+        arguments = SERVERS[shop.interface].format(listener.fileno(), shop.threads).split()
+        command = [sys.executable, "-m", *arguments]
         server = subprocess.Popen(command, cwd=folder, env=environment, pass_fds=[listener.fileno()])
         port = listener.getsockname()[1]
     with server:
@@ -281,6 +282,16 @@ def test_carts_that_share_a_hot_item_are_all_served_and_buy_exactly_the_stock(
 
     check_responses(shop, statuses, sales)
     assert 503 not in statuses, Counter(statuses)
+    assert len(sales) == STOCK, Counter(statuses)
+
+
+def test_hold_until_commit_serves_members_and_guests_on_djangos_pool(run_flash_sale, forced_engine):
+    shop = shops.with_django_pool(shops.django_until_commit())
+
+    statuses, sales = run_flash_sale(shop, impatient_buyers, BLOCKING_TIMEOUT)
+
+    check_responses(shop, statuses, sales)
+    assert set(statuses) <= {200, 410, None}, Counter(statuses)
     assert len(sales) == STOCK, Counter(statuses)
 
 
