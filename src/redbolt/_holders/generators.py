@@ -10,9 +10,11 @@ No event signals that a generator has ended, so each hold is checked periodicall
 
 from __future__ import annotations
 
+import logging
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
@@ -21,6 +23,7 @@ from redbolt._base.interpreter import get_frame, has_finished, is_run_by_context
 from redbolt._holders import idle_blocks
 from redbolt._holders.callers import Caller, Lifetime, is_stored, lease_of
 from redbolt._holders.lease_protocol import AnyLease
+from redbolt.errors import quoted
 
 __all__ = [
     "GeneratorStep",
@@ -31,6 +34,7 @@ __all__ = [
     "is_used_by_generator",
 ]
 
+_log = logging.getLogger("redbolt")
 _MIN_SWEEP_THRESHOLD: Final = 64
 
 _holds_by_frame: Final[dict[tuple[FrameType, bytes], list[_GeneratorHold]]] = {}
@@ -47,6 +51,7 @@ class _GeneratorHold:
         frames: the generator's frame, and those of the generators that entered it as a context manager.
         is_block: whether an ``async with`` statement has made the acquire.
         on_end: called with a weak reference to the lease if the hold ends after its task.
+        give_up: stops the renewal of a lease whose generator rests, and returns whether it did.
     """
 
     def __init__(
@@ -57,6 +62,7 @@ class _GeneratorHold:
         frames: tuple[FrameType, ...],
         is_block: bool,
         on_end: Callable[[Any], object] | None,
+        give_up: Callable[[Any], bool],
     ) -> None:
         self.caller = caller
         self.lease = weakref.ref(lease)
@@ -64,6 +70,8 @@ class _GeneratorHold:
         self._lock = weakref.ref(lock)
         self._frames = frames
         self._on_end = on_end
+        self._give_up = give_up
+        self._is_resting = False
 
         self._entries: list[tuple[dict[Any, list[_GeneratorHold]], object]] = [(holds_by_lease, id(lease))]
         self._entries += [(_holds_by_frame, (frame, lock._server_key)) for frame in frames]
@@ -71,7 +79,40 @@ class _GeneratorHold:
             holds = table.setdefault(key, [])
             holds.append(self)
             table.setdefault(key, holds)  # the periodic check may have removed the list while it was empty
-        idle_blocks.add_periodic_check(self.drop_if_ended)
+        lease_ns = lock._renewed_lease_ns() if lock._is_per_caller else 0
+        idle_blocks.add_periodic_check(partial(self._check, idle_blocks.RestTimer(), lease_ns))
+
+    def _check(self, timer: idle_blocks.RestTimer, lease_ns: int) -> bool:
+        """Notice that the generator has ended, or has rested for ``lease_ns`` after its task failed. Return
+        whether the hold has ended.
+        """
+        lease, frames = self.lease(), self._frames
+        if self.drop_if_ended() or lease is None:
+            return True
+        # A ``with`` block keeps its lock for a slow consumer; see `redbolt._holders.idle_blocks`.
+        if not lease_ns or not self.caller.has_failed or lease.blocks or not lease.held:
+            return False
+
+        was_resting, self._is_resting = self._is_resting, timer.sample(frames[-1]) >= lease_ns
+        holds = holds_by_lease.get(id(lease), [])[:]
+        if not was_resting and holds and all(hold._is_resting for hold in holds):
+            self._report_rest(lease, frames[-1], [frame for hold in holds for frame in hold._frames[-1:]])
+        return False
+
+    def _report_rest(self, lease: AnyLease, frame: FrameType, generators: list[FrameType]) -> None:
+        """Warn about a lease whose generators all rest, and stop its renewal if their steps would show."""
+        is_visible = all(map(idle_blocks.shows_progress, generators))
+        if is_visible and not self._give_up(lease):
+            return
+        _log.warning(
+            "lock %s is %s renewed: the task that acquired it was cancelled or has raised, and its generator"
+            " at %s:%d has shown no progress for a whole lease. Close the generator when its consumer ends,"
+            " for example with contextlib.aclosing; see docs/recipes.md#streamed-responses",
+            quoted(lease.key),
+            "no longer" if is_visible else "still",
+            frame.f_code.co_filename,
+            frame.f_lineno,
+        )
 
     def is_open(self) -> bool:
         """Return whether the generator still exists, and the lease is neither released nor handed over."""
@@ -169,12 +210,18 @@ class GeneratorStep:
                 _GeneratorHold.is_open, _holds_by_frame.get((frame, lock._server_key), [])[::-1]
             )
 
-    def hold(self, lock: Any, caller: Caller, on_end: Callable[[Any], object] | None = None) -> None:
-        """Record that the generator has acquired the lock as ``caller``. For ``on_end``, see
+    def hold(
+        self,
+        lock: Any,
+        caller: Caller,
+        give_up: Callable[[Any], bool],
+        on_end: Callable[[Any], object] | None = None,
+    ) -> None:
+        """Record that the generator has acquired the lock as ``caller``. For the callbacks, see
         `_GeneratorHold`.
         """
         if (lease := lease_of(lock, caller)) is not None:  # None if `acquire` is a mock
-            _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end)
+            _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end, give_up)
         if len(holds_by_lease) > _sweep_threshold:
             _sweep()
 
