@@ -17,6 +17,7 @@ import redbolt.asyncio.zookeeper
 import redbolt.sql
 import redbolt.zookeeper
 from redbolt._operations import unconfirmed
+from redbolt._sql import database
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually
 
@@ -160,6 +161,13 @@ class ZooKeeperServers:
         self._client.stop()
         self._client.close()
         redbolt.zookeeper.close()
+
+
+def wake_sql_renewal():
+    """Let the renewal threads of SQL locks notice a jump of the clock now, and not within a second."""
+    for each in list(database._databases.values()):
+        if each._thread is not None:
+            each._wake.set()
 
 
 class DatabaseServers:

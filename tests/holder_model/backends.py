@@ -7,7 +7,7 @@ from redbolt._operations import unconfirmed
 from redbolt._sessions import claims
 from redbolt._sql import database
 from redbolt._zookeeper import session
-from tests.conformance.servers import DatabaseServers, RedisServers, ZooKeeperServers
+from tests.conformance.servers import DatabaseServers, RedisServers, ZooKeeperServers, wake_sql_renewal
 
 from .model import Model, Options, SessionModel
 
@@ -106,9 +106,7 @@ class Database(Sessions, DatabaseServers):
         self._execute(f"UPDATE redbolt_locks SET expires = expires - {int(seconds * 1e6)} WHERE token <> ''")
         clock(seconds)
         claims._supervisor._changed.set()
-        for each in list(database._databases.values()):
-            if each._thread is not None:
-                each._wake.set()
+        wake_sql_renewal()
 
     def renewed_lease(self, lock):
         return lock._own_claim().grant.row.lease_ns / 1e9 if lock.held else inf
