@@ -149,7 +149,7 @@ class Stream:
         self.is_waiting, self.leases = False, []
 
     def __repr__(self):
-        return f"{self.style}; the first task {self.ending} {self.moment}; {self.steps}; the stream {self.finale}"
+        return f"{self.style}; task 0 {self.ending} {self.moment}; {self.steps}; it {self.finale}"
 
     async def chunks(self):
         lock = self.scenario.lock(self.scenario.name)

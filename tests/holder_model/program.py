@@ -50,11 +50,14 @@ class Entry:
 
 @dataclass
 class View:
-    """What the holder sees. ``renewed_lease`` is inf unless a lease is renewed."""
+    """What the holder sees. The validity ends between ``earliest`` and ``latest``, since reading takes time.
+    ``renewed_lease`` is inf unless a lease is renewed.
+    """
 
     held: bool
     left: float
-    valid_until: float
+    earliest: float
+    latest: float
     count: int
     renewed_lease: float
     leases: list
@@ -107,7 +110,7 @@ class Program:
         given = {name: value for name, value in asdict(options).items() if value != getattr(Options, name)}
         if options.on_lost is not None:
             given["on_lost"] = partial(self._on_lost, options.on_lost)
-        return self.type.new(api, self.backend, self.name, **given)
+        return self.type.new(api, self.backend, self.name, blocking_timeout=5 * SLACK, **given)
 
     def _on_lost(self, index, lease, reason):
         if lease.key == self.name.encode():  # and not the second member of a MultiLock
@@ -187,9 +190,11 @@ class Program:
         with self._expecting("adopt", index, may_miss_loss=True):
             lease = self.actor.do(lambda: giver.lease.hand_over())
             assert not self.actor.do(lambda: giver.held)
+            count, self.entries = len(self.entries), []
+            self.users.add(index)
             self.other_actor.do(partial(self.locks[index].adopt, lease))
             self.actor, self.other_actor = self.other_actor, self.actor
-            self.entries, self.users = [Entry(index) for _ in self.entries], {index}
+            self.entries, self.users = [Entry(index) for _ in range(count)], {index}
 
     def wait(self, index, seconds):
         self._holding(index)
@@ -332,13 +337,15 @@ class Program:
         view = self.view
         if not view.held:
             assert self.is_deleted or now() >= self.least.end, f"the lock is lost: {self.lost.reason}"
+            if not self.is_deleted:  # the key outlives a lease that an adopter's `max_hold` has cut short
+                self._jump(max(self.most.expiry - now(), 0) + self.most.notice)
             self._handle_loss()
             return
 
         assert view.count == len(self.entries)
-        assert view.valid_until <= self.most.end, "the lease is longer than its options allow"
+        assert view.earliest <= self.most.end, "the lease is longer than its options allow"
         assert view.renewed_lease == inf or self.most.renewed_until > -inf, "a fixed lease is renewed"
-        assert self._is_renewal_promised() or view.valid_until >= self.least.end, "the lease is too short"
+        assert self._is_renewal_promised() or view.latest >= self.least.end, "the lease is too short"
         if not self.is_deleted:
             assert not self.lost
             self._check_exclusion()
@@ -354,12 +361,11 @@ class Program:
     def _observe(self):
         def read():
             lock = self.locks[self.entries[-1].index]
-            began, left = now(), lock.left()
+            began, left, ended = now(), lock.left(), now()
             leases = [lease for each in members(lock) if (lease := getattr(each, "lease", None))]
             count = getattr(lock, "hold_count", 1)
-            return View(
-                lock.held, left, began + left, count, self.backend.renewed_lease(members(lock)[0]), leases
-            )
+            renewed_lease = self.backend.renewed_lease(members(lock)[0])
+            return View(lock.held, left, began + left, ended + left, count, renewed_lease, leases)
 
         self.view = self.actor.do(read)
         if self.view.left > LAST_MOMENT + self.least.notice:
@@ -368,7 +374,7 @@ class Program:
             )
 
     def _is_renewal_promised(self):
-        return self.least.renewed_until > self.view.valid_until + 0.004
+        return self.least.renewed_until > self.view.latest + 0.004
 
     def _is_settled(self):
         self._observe()
@@ -386,7 +392,7 @@ class Program:
 
     def _handle_loss(self, was_retaken=False):
         """Check the four indicators of a loss, and that the lock can be acquired again."""
-        self.has_had_loss, self.is_deleted = True, False
+        was_deleted, self.is_deleted, self.has_had_loss = self.is_deleted, False, True
         listeners = {index for index in self.users if self.options[index].on_lost is not None}
         self.may_notify.update(listeners)
         self.must_notify.update(listeners & {entry.index for entry in self.entries})
@@ -406,7 +412,10 @@ class Program:
         while self.entries:
             entry = self.entries.pop()
             if entry.stack or not retakes:
-                with pytest.raises(LockLost if entry.stack or not was_retaken else LockNotOwned):
+                expected = LockLost if entry.stack or not was_retaken else LockNotOwned
+                # A reader's entry lasts as long as its longest lease, so there may be something to release.
+                may_succeed = self.type.name == "read" and not was_deleted and not entry.stack
+                with suppress(expected) if may_succeed else pytest.raises(expected):
                     self._call_release(entry)
         self._wait_until(self._is_free, "a rival gets the lock")
 
