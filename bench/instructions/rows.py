@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -136,6 +136,15 @@ class Fixture:
         async with redbolt.asyncio.Lock(self.url, next(self.names), node_timeout=TIMEOUT):
             pass
 
+    @asynccontextmanager
+    async def wrapped_lock(self) -> AsyncIterator[None]:
+        async with redbolt.asyncio.Lock(self.url, next(self.names), node_timeout=TIMEOUT):
+            yield
+
+    async def lock_in_wrapper(self) -> None:
+        async with self.wrapped_lock():
+            pass
+
     def in_task(self, call: Callable[[], Awaitable[object]]) -> None:
         async def repeat() -> None:
             for _ in range(CALLS_PER_LOOP_RUN):
@@ -231,6 +240,13 @@ _ROWS = [
         CLIENT,
         "Lock, task",
         lambda fixture: fixture.in_task(fixture.lock_in_task),
+        _LOCK_PEER,
+        CALLS_PER_LOOP_RUN,
+    ),
+    Row(
+        CLIENT,
+        "Lock, asynccontextmanager",
+        lambda fixture: fixture.in_task(fixture.lock_in_wrapper),
         _LOCK_PEER,
         CALLS_PER_LOOP_RUN,
     ),

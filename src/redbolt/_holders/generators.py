@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import Any, Final
@@ -54,6 +54,11 @@ class _GeneratorHold:
         give_up: stops the renewal of a lease whose generator rests, and returns whether it did.
     """
 
+    __slots__ = (
+        "_frames", "_give_up", "_is_resting", "_key", "_lease_id", "_lock", "_manager", "_on_end", "caller",
+        "is_block", "lease",
+    )  # fmt: skip
+
     def __init__(
         self,
         lock: Any,
@@ -72,15 +77,29 @@ class _GeneratorHold:
         self._on_end = on_end
         self._give_up = give_up
         self._is_resting = False
+        self._manager: object = None
 
-        self._entries: list[tuple[dict[Any, list[_GeneratorHold]], object]] = [(holds_by_lease, id(lease))]
-        self._entries += [(_holds_by_frame, (frame, lock._server_key)) for frame in frames]
-        for table, key in self._entries:
-            holds = table.setdefault(key, [])
-            holds.append(self)
-            table.setdefault(key, holds)  # the periodic check may have removed the list while it was empty
-        lease_ns = lock._renewed_lease_ns() if lock._is_per_caller else 0
+        self._lease_id = id(lease)
+        self._key = key = lock._server_key
+
+        # Call `setdefault` twice, because another thread may remove a list while it is empty.
+        (holds := holds_by_lease.setdefault(self._lease_id, [])).append(self)
+        holds_by_lease.setdefault(self._lease_id, holds)
+        for frame in frames:
+            (holds := _holds_by_frame.setdefault((frame, key), [])).append(self)
+            _holds_by_frame.setdefault((frame, key), holds)
+
+    def poll(self, lease_ns: int = 0) -> None:
+        """Check the hold periodically from now on; see `_check`."""
         idle_blocks.add_periodic_check(partial(self._check, idle_blocks.RestTimer(), lease_ns))
+
+    def end_with(self, manager: object) -> None:
+        """Check the hold when the context manager that runs its generator is freed."""
+        self._manager = weakref.ref(manager, self._on_manager_freed)
+
+    def _on_manager_freed(self, dead_ref: object) -> None:
+        if not self.drop_if_ended():  # the manager was never exited, and the loop will close its generator
+            self.poll()
 
     def _check(self, timer: idle_blocks.RestTimer, lease_ns: int) -> bool:
         """Notice that the generator has ended, or has rested for ``lease_ns`` after its task failed. Return
@@ -127,19 +146,24 @@ class _GeneratorHold:
 
     def drop(self) -> None:
         """End the hold, and free the generator's frame. Idempotent."""
-        entries, self._entries = self._entries, []
-        for table, key in entries:
-            holds = table.get(key, [])
-            with suppress(ValueError):
-                holds.remove(self)
-            if not holds:
-                table.pop(key, None)
-                if holds:  # another thread has added a hold meanwhile
-                    table.setdefault(key, holds)
+        frames, self._frames, self._manager = self._frames, (), None
+        if not frames:
+            return
 
-        self._frames = ()
-        if entries and self._on_end is not None and self.caller.lifetime() is None:
+        self._leave(holds_by_lease, self._lease_id)
+        for frame in frames:
+            self._leave(_holds_by_frame, (frame, self._key))
+        if self._on_end is not None and self.caller.lifetime() is None:
             self._on_end(self.lease)
+
+    def _leave(self, table: dict[Any, list[_GeneratorHold]], key: object) -> None:
+        holds = table.get(key, [])
+        if self in holds:
+            holds.remove(self)
+        if not holds:
+            table.pop(key, None)
+            if holds:  # another thread has added a hold meanwhile
+                table.setdefault(key, holds)
 
     def drop_if_ended(self) -> bool:
         """End the hold unless it is open, and return whether it has ended."""
@@ -161,7 +185,15 @@ class GeneratorStep:
         holder_frames: the frames of the generators that hold the locks which this call acquires.
     """
 
-    __slots__ = ("_frames", "_is_acquire", "_is_block", "_lifetimes", "_task_caller", "holder_frames")
+    __slots__ = (
+        "_frames",
+        "_is_acquire",
+        "_is_block",
+        "_lifetimes",
+        "_manager_frame",
+        "_task_caller",
+        "holder_frames",
+    )
 
     def __init__(self, task_caller: Caller, frames: tuple[FrameType, ...], is_acquire: bool) -> None:
         self._task_caller = task_caller
@@ -169,12 +201,28 @@ class GeneratorStep:
         self._is_acquire = is_acquire
         self._lifetimes: list[Lifetime] = []
         # A generator that implements a context manager also acquires for the generator that enters it.
-        count = next((n for n, frame in enumerate(frames, 1) if not is_run_by_contextlib(frame)), len(frames))
-        self.holder_frames = frames[:count]
-        self._is_block = is_acquire and _is_entering_block(frames[count - 1])
+        for count, frame in enumerate(frames, 1):
+            if not is_run_by_contextlib(frame):
+                self.holder_frames = frames[:count]
+                self._manager_frame = None
+                self._is_block = is_acquire and _is_entering_block(frame)
+                break
+        else:  # a coroutine uses context managers, and there is no stream
+            self.holder_frames = frames
+            self._manager_frame = frames[-1].f_back
+            self._is_block = True
 
     def caller_for(self, *locks: Any) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
+        for lock in locks:
+            for frame in self._frames:
+                for hold in _holds_by_frame.get((frame, lock._server_key), [])[:]:
+                    if hold.caller is not self._task_caller:
+                        return self._resumed_caller(locks)
+        return self._task_caller
+
+    def _resumed_caller(self, locks: tuple[Any, ...]) -> Caller:
+        """`caller_for`, if the generator has acquired one of the locks in another task."""
         caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
         if self._is_acquire and caller is not self._task_caller:
             # Otherwise the end of that task would stop the renewal of a new lease before it has its hold.
@@ -220,8 +268,15 @@ class GeneratorStep:
         """Record that the generator has acquired the lock as ``caller``. For the callbacks, see
         `_GeneratorHold`.
         """
-        if (lease := lease_of(lock, caller)) is not None:  # None if `acquire` is a mock
-            _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end, give_up)
+        lease = lease_of(lock, caller)
+        if lease is None:  # `acquire` is a mock
+            return
+
+        hold = _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end, give_up)
+        if self._manager_frame is None:
+            hold.poll(lock._renewed_lease_ns() if lock._is_per_caller else 0)
+        else:
+            hold.end_with(self._manager_frame.f_locals.get("self", self._manager_frame.f_code))
         if len(holds_by_lease) > _sweep_threshold:
             _sweep()
 
