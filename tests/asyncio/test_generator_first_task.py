@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import redbolt.asyncio
-from tests.asyncio.test_generator_holders import in_loop
+from tests.asyncio.test_generator_holders import in_loop, until
 from tests.asyncio.test_generator_reentry import BLOCKS
 from tests.support.clients import raw
 
@@ -72,3 +72,17 @@ async def test_end_of_the_first_task_does_not_abort_a_commit(valkey):
     await started.wait()
     assert await anext(generator, None) is None
     assert raw(valkey, "EXISTS", "key", "chat") == 1
+
+
+@in_loop
+async def test_block_of_a_task_that_is_cancelled_during_its_exit_still_ends(valkey):
+    async def chunks():
+        async with redbolt.asyncio.ReentrantLock(valkey.url, "chat"):
+            yield True
+            asyncio.current_task().cancel()
+
+    async def request():
+        return [chunk async for chunk in chunks()]
+
+    await asyncio.gather(request(), return_exceptions=True)
+    await until(lambda: not raw(valkey, "EXISTS", "chat"))

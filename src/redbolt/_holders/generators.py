@@ -1,11 +1,18 @@
 """Lets an asynchronous generator keep its locks, whichever task runs its steps.
 
-A lease is stored under the `Caller` of the task that acquires it. If that happens inside a generator, the
-generator also gets a `_GeneratorHold` on the lease, until its own release. In its later steps, it then acts
-as that caller, but only for this lock. The lease is renewed until both the task and the generator have ended.
+1. The task that runs an acquire holds the lock. A generator that makes the call holds it too, until it
+   releases it or ends. A task that runs only a later step holds nothing outside the generator.
+2. The generator's acquire in another task re-enters only if the first task has ended, or inside the
+   generator's own ``async with``.
+3. The lease is renewed until both the first task and the generator have ended.
+4. Renewal stops earlier, with a warning, if that task was cancelled or has raised, and the generator has then
+   rested for a whole lease. This does not apply to ``async with lock``, or with ``thread_local=False``.
+5. A compiled generator has no frame, so its lock belongs to the first task only.
 
-Like a ``with`` block, a hold keeps the generator's frame, which identifies it; see `redbolt._holders.blocks`.
-No event signals that a generator has ended, so each hold is checked periodically.
+A lease is stored under the `Caller` of the acquiring task. The generator gets a `_GeneratorHold` on it, and
+acts as that caller in later steps, but only for this lock. A hold keeps the generator's frame, which
+identifies it. No event signals a generator's steps or its end, so a stream's holds are polled. The hold of a
+context manager that a coroutine enters is checked only when the manager is freed.
 """
 
 from __future__ import annotations
@@ -16,16 +23,17 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from redbolt._base import process
 from redbolt._base.interpreter import get_frame, has_finished, is_run_by_contextlib, running_generators
 from redbolt._holders import idle_blocks
-from redbolt._holders.callers import Caller, Lifetime, is_stored, lease_of
+from redbolt._holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
 from redbolt._holders.lease_protocol import AnyLease
 from redbolt.errors import quoted
 
 __all__ = [
+    "GeneratorLock",
     "GeneratorStep",
     "drop_holds_if_released",
     "holds_by_lease",
@@ -42,6 +50,16 @@ _holds_by_frame: Final[dict[tuple[FrameType, bytes], list[_GeneratorHold]]] = {}
 holds_by_lease: Final[dict[int, list[_GeneratorHold]]] = {}
 """The holds on each lease, by its id."""
 _sweep_threshold = _MIN_SWEEP_THRESHOLD
+
+
+class GeneratorLock(OwnableLock[Any], Protocol):
+    """A lock that a generator can hold, on any backend."""
+
+    @property
+    def _server_key(self) -> bytes: ...
+
+    def _renewed_lease_ns(self) -> int:
+        """Return the lease duration if the lease is renewed, otherwise 0."""
 
 
 class _GeneratorHold:
@@ -61,7 +79,7 @@ class _GeneratorHold:
 
     def __init__(
         self,
-        lock: Any,
+        lock: GeneratorLock,
         caller: Caller,
         lease: AnyLease,
         frames: tuple[FrameType, ...],
@@ -212,7 +230,7 @@ class GeneratorStep:
             self._manager_frame = frames[-1].f_back
             self._is_block = True
 
-    def caller_for(self, *locks: Any) -> Caller:
+    def caller_for(self, *locks: GeneratorLock) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
         for lock in locks:
             for frame in self._frames:
@@ -221,7 +239,7 @@ class GeneratorStep:
                         return self._resumed_caller(locks)
         return self._task_caller
 
-    def _resumed_caller(self, locks: tuple[Any, ...]) -> Caller:
+    def _resumed_caller(self, locks: tuple[GeneratorLock, ...]) -> Caller:
         """`caller_for`, if the generator has acquired one of the locks in another task."""
         caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
         if self._is_acquire and caller is not self._task_caller:
@@ -229,7 +247,7 @@ class GeneratorStep:
             self._lifetimes.append(caller.lifetime() or Lifetime.resume(caller))
         return caller
 
-    def _holding_caller(self, lock: Any) -> Caller | None:
+    def _holding_caller(self, lock: GeneratorLock) -> Caller | None:
         callers = [hold.caller for hold in self._holds_on(lock) if self._may_continue(hold, lock)]
 
         # Several callers may hold a shared lock, each through its own object.
@@ -238,7 +256,7 @@ class GeneratorStep:
                 return caller
         return callers[0] if callers and not hasattr(lock, "permits") else None
 
-    def _may_continue(self, hold: _GeneratorHold, lock: Any) -> bool:
+    def _may_continue(self, hold: _GeneratorHold, lock: GeneratorLock) -> bool:
         """Return whether this call may act as the hold's caller. An acquire may not while that task can still
         be using the lock, which the generator may have yielded to it.
         """
@@ -251,7 +269,7 @@ class GeneratorStep:
         # This acquire cannot re-enter. It waits for itself only if nobody else can release the lock.
         return has_ended and lock._is_per_caller
 
-    def _holds_on(self, lock: Any) -> Iterator[_GeneratorHold]:
+    def _holds_on(self, lock: GeneratorLock) -> Iterator[_GeneratorHold]:
         """Yield the open holds of the running generators on the lock's key, latest first."""
         for frame in self._frames:
             yield from filter(
@@ -260,7 +278,7 @@ class GeneratorStep:
 
     def hold(
         self,
-        lock: Any,
+        lock: GeneratorLock,
         caller: Caller,
         give_up: Callable[[Any], bool],
         on_end: Callable[[Any], object] | None = None,
@@ -281,7 +299,7 @@ class GeneratorStep:
             _sweep()
 
     @contextmanager
-    def releasing(self, lock: Any) -> Iterator[None]:
+    def releasing(self, lock: GeneratorLock) -> Iterator[None]:
         """End the generator's latest hold on the lock, if the block releases the lock once."""
         caller = self.caller_for(lock)
         lease = lease_of(lock, caller)
@@ -304,7 +322,7 @@ def _is_entering_block(generator: FrameType) -> bool:
     return False
 
 
-def _is_read_write(lock: Any) -> bool:
+def _is_read_write(lock: GeneratorLock) -> bool:
     """Return whether this is a side of a ZooKeeper read-write lock, whose holder may take the read side."""
     return getattr(lock, "_entry_kind", "") in ("read", "write")
 
