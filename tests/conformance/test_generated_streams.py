@@ -19,6 +19,7 @@ from tests.conformance.cases import rule
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import wake_sql_renewal
 from tests.conformance.test_features import members
+from tests.support.clients import eventually
 
 PROGRAMS = 100 if os.environ.get("REDBOLT_EVERY_VARIANT") else 10
 SEED = os.environ.get("STREAM_SEED", "0")
@@ -268,19 +269,21 @@ class Stream:
     async def drop(self, stream):
         """Leave the stream suspended, as a server does after its client has hung up."""
         await self.first.finish("is cancelled")
-        has_failed = self.first.task.cancelled() or self.first.task.exception()
-        async with asyncio.timeout(TIMEOUT if has_failed else None):
-            for _ in iter(int, 1) if has_failed else range(4):
-                await self.let_a_renewal_pass()
-                if self.caplog.records:
-                    break
-        assert len(self.caplog.records) >= 1 if has_failed else self.left() > 25, self
-        if has_failed:
+        if self.first.task.cancelled() or self.first.task.exception():
+            async with asyncio.timeout(TIMEOUT):
+                while len(self.caplog.records) < len(self.leases):  # one warning for each lock
+                    await self.let_a_renewal_pass()
             await asyncio.to_thread(self.scenario.servers.wait_for_writes)
             self.clock(30)
             assert self.left() <= 0, f"the dropped stream's lock is still renewed: {self}"
+        else:  # a task that returns may have passed the stream on
+            for _ in range(4):
+                await self.let_a_renewal_pass()
+            assert not self.caplog.records, self
+
         with suppress(LockLost):
             await self.consumer(1).do(stream.aclose)
+        await asyncio.to_thread(eventually, self.scenario.is_free)
         self.caplog.clear()
 
 
