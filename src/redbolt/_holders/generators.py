@@ -26,7 +26,13 @@ from types import FrameType
 from typing import Any, Final, Protocol
 
 from redbolt._base import process
-from redbolt._base.interpreter import get_frame, has_finished, is_run_by_contextlib, running_generators
+from redbolt._base.interpreter import (
+    get_frame,
+    has_finished,
+    is_run_by_contextlib,
+    running_generators,
+    shows_progress,
+)
 from redbolt._holders import idle_blocks
 from redbolt._holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
 from redbolt._holders.lease_protocol import AnyLease
@@ -138,7 +144,7 @@ class _GeneratorHold:
 
     def _report_rest(self, lease: AnyLease, frame: FrameType, generators: list[FrameType]) -> None:
         """Warn about a lease whose generators all rest, and stop its renewal if their steps would show."""
-        is_visible = all(map(idle_blocks.shows_progress, generators))
+        is_visible = all(map(shows_progress, generators))
         if is_visible and not self._give_up(lease):
             return
         _log.warning(
