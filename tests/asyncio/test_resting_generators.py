@@ -1,7 +1,9 @@
 """A generator that rests at a ``yield`` after the task that acquired its lock has ended."""
 
 import asyncio
+import gc
 import itertools
+import weakref
 
 import pytest
 
@@ -120,3 +122,29 @@ async def assert_session_lock_is_given_up(make, polls, caplog):
     assert "no longer renewed" in message
     with pytest.raises(LockLost, match="did not run"):
         await generator.aclose()
+
+
+@in_loop
+async def test_resting_stream_in_a_reference_cycle_is_collected(valkey, polls):
+    lock, released = redbolt.asyncio.Lock(valkey.url, "chat"), asyncio.Event()
+
+    async def heartbeats(response):
+        await lock.acquire()
+        try:
+            while True:
+                yield "ping"
+        finally:
+            await lock.release()
+            released.set()
+
+    def respond(lock):
+        response = {}
+        response["body"] = heartbeats(response)
+        return response["body"]
+
+    generator = weakref.ref((await start(respond, lock, asyncio.CancelledError))[0])
+    polls(lock, 3 * LEASE_POLLS)
+    await asyncio.sleep(0)  # the loop's current callback refers to the failed task
+    gc.collect()
+    assert generator() is None
+    await released.wait()

@@ -134,9 +134,12 @@ class _GeneratorHold:
             return True
         # A ``with`` block keeps its lock for a slow consumer; see `redbolt._holders.idle_blocks`.
         if not lease_ns or not self.caller.has_failed or lease.blocks or not lease.held:
+            timer.drop_values()
             return False
 
         was_resting, self._is_resting = self._is_resting, timer.sample(frames[-1]) >= lease_ns
+        if self._is_resting:
+            timer.drop_values()
         holds = holds_by_lease.get(id(lease), [])[:]
         if not was_resting and holds and all(hold._is_resting for hold in holds):
             self._report_rest(lease, frames[-1], [frame for hold in holds for frame in hold._frames[-1:]])
