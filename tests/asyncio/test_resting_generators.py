@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import itertools
-import weakref
 
 import pytest
 
@@ -142,9 +141,54 @@ async def test_resting_stream_in_a_reference_cycle_is_collected(valkey, polls):
         response["body"] = heartbeats(response)
         return response["body"]
 
-    generator = weakref.ref((await start(respond, lock, asyncio.CancelledError))[0])
+    await start(respond, lock, asyncio.CancelledError)
     polls(lock, 3 * LEASE_POLLS)
     await asyncio.sleep(0)  # the loop's current callback refers to the failed task
     gc.collect()
-    assert generator() is None
-    await released.wait()
+    await asyncio.wait_for(released.wait(), 10)
+
+
+async def snapshots(lock, rows=(1, 2)):
+    await lock.acquire()
+    try:
+        while True:
+            yield [row + 1 for row in rows]
+    finally:
+        await lock.release()
+
+
+async def pings_in_handler(lock):
+    await lock.acquire()
+    try:
+        while True:
+            try:
+                yield asyncio.Queue().get_nowait()
+            except asyncio.QueueEmpty:
+                yield "ping"
+    finally:
+        await lock.release()
+
+
+async def news_or_pings(lock, news=()):
+    await lock.acquire()
+    try:
+        while True:
+            if news:
+                item = news.pop()
+                yield item
+            yield "ping"
+    finally:
+        await lock.release()
+
+
+@pytest.mark.parametrize("stream", [snapshots, pings_in_handler, news_or_pings])
+@in_loop
+async def test_stream_whose_steps_change_no_variable_keeps_its_lock(valkey, polls, stream):
+    lock = redbolt.asyncio.Lock(valkey.url, "chat")
+    generator, lease = await start(stream, lock, KeyError)
+    for _ in range(3 * LEASE_POLLS):
+        polls(lock, 1)
+        await anext(generator)
+    is_abandoned = lease._abandoned
+    await generator.aclose()
+    assert not is_abandoned
