@@ -173,6 +173,8 @@ class Watchdog:
     def _try_exit(self) -> bool:
         """Return whether the thread should exit now. If not, it waits for work until `_idle_deadline_ns`."""
         now = clock.now_ns()
+        # `clock.set_offset_ns` may have set the clock back since the deadline was computed.
+        self._idle_deadline_ns = min(self._idle_deadline_ns, now + _IDLE_TIMEOUT_NS)
         if self._has_new_work and not self._exits_when_idle:
             self._has_new_work = False
             self._idle_deadline_ns = now + _IDLE_TIMEOUT_NS

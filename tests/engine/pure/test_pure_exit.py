@@ -1,14 +1,15 @@
-"""The pure engine's connections cause no warning at exit, or in a garbage collection."""
+"""The pure engine's watchdog ends, and its connections cause no warning at exit or when collected."""
 
 import gc
 import subprocess
 import sys
 
 import redbolt
+from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure.engine import Engine
 from redbolt._pure.watchdog import WATCHDOG
 from redbolt._redis.commands import EXISTS
-from tests.support.clients import eventually
+from tests.support.clients import eventually, watchdog_thread_ids
 
 PROGRAM = """
 import sys, threading, redbolt
@@ -39,3 +40,16 @@ def test_a_connection_that_is_collected_with_its_engine_causes_no_resource_warni
     engine = cycle = None
     gc.collect()
     assert [str(warning.message) for warning in recwarn] == []
+
+
+def test_idle_watchdog_exits_after_the_clock_is_set_back(clock):
+    clock(1_000_000)
+    WATCHDOG.wake()  # as an address lookup does if it ends after `redbolt.close`
+    eventually(lambda: now_ns() < WATCHDOG.wake_ns < NEVER)
+    clock(-1_000_000)
+
+    def has_exited():
+        clock(1)
+        return not watchdog_thread_ids("pure")
+
+    eventually(has_exited)
