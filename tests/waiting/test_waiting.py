@@ -31,6 +31,7 @@ from tests.support.deployments import (
     command_calls,
     stable_count,
     take_and_release,
+    ttl_queries,
 )
 from tests.support.monitor import Monitor
 from tests.support.programs import expect, finish, program, send_line
@@ -351,14 +352,20 @@ RENEWALS: dict[str, list[str | int]] = {
 }
 
 
-def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, clock):
+def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, clock, monkeypatch):
+    # A periodic query must not be mistaken for the reaction to a renewal.
+    monkeypatch.setattr("redbolt._waiting.key_watch._QUERY_INTERVAL_NS", 60 * 10**9)
     any_deployment.take()
     waiting = any_deployment.waiter()
     for number in range(4):
+        stable_count(any_deployment.ttl_query_count)
+        before = {server: ttl_queries(server) for server in any_deployment.servers}
+        tries = attempts(any_deployment)
         clock(0.11)
-        ttl_query_count, tries = stable_count(any_deployment.ttl_query_count), attempts(any_deployment)
         any_deployment.renew()
-        eventually(lambda ttl_query_count=ttl_query_count: any_deployment.ttl_query_count() > ttl_query_count)
+        # Wait for every node: a notification that is read after the clock has moved again would seem too
+        # close to the next renewal.
+        eventually(lambda before=before: all(ttl_queries(server) > count for server, count in before.items()))
         assert number < 2 or attempts(any_deployment) == tries
     freed = any_deployment.free()
     assert waiting.result().at - freed < MAX_WAKE_DELAY

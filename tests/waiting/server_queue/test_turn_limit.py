@@ -98,21 +98,35 @@ def test_a_long_transaction_hands_off_to_a_caller_that_waited_when_the_turn_bega
     contenders.assert_served_in_order(local_waiter, other)
 
 
+@pytest.fixture
+def frequent_ttl_queries(monkeypatch):
+    """Make a waiter query the TTL 10 ms after each reply. A short query interval would not do, because it is
+    also the time after which a waiter makes an attempt if the reply is missing.
+    """
+    note_ttl = key_watch.KeyWatch._note_ttl
+
+    def note_ttl_and_query_again(watch, node, value, now):
+        note_ttl(watch, node, value, now)
+        node.next_query_ns = min(node.next_query_ns, now + 10 * MS)
+
+    monkeypatch.setattr(key_watch, "_QUERY_INTERVAL_NS", 60_000 * MS)
+    monkeypatch.setattr(key_watch.KeyWatch, "_note_ttl", note_ttl_and_query_again)
+
+
 def assert_no_attempt_during_the_hold(contenders, queue, tries):
     """Wait until the process's first waiter tracks the key, and check that it has made no attempt. An attempt
     that crosses the holder's release would overtake the other processes.
     """
     eventually(lambda: queue.known_first is not None and queue.known_first.listener is not None)
+    contenders.ask("CLIENT", "PAUSE", 30)
     ttl_queries = command_calls(contenders.server, "PTTL")
     eventually(lambda: command_calls(contenders.server, "PTTL") > ttl_queries + 1)
     assert queue.tries == tries
 
 
 @pytest.mark.parametrize("max_handoffs", [0, 16], ids=["after a release", "after a hand-off"])
-def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(
-    contenders, monkeypatch, max_handoffs
-):
-    monkeypatch.setattr(key_watch, "_QUERY_INTERVAL_NS", 10 * MS)
+@pytest.mark.usefixtures("frequent_ttl_queries")
+def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(contenders, max_handoffs):
     contenders.lock_type = "ReentrantLock"
     first, second, third = waiting_process(contenders, 3, max_handoffs=max_handoffs)
     queue = first.lock._wait_queue
