@@ -55,7 +55,14 @@ class SlotRenewal:
         before = self._inner
         if self.is_stopped or before.lost:
             return
+        valid_until_ns, until_ns = before.valid_until_ns, self._until_ns
         self.begin(before)
+
+        # Repeat the holder's calls that reached only the old renewal while the new one was being created.
+        if before.valid_until_ns < valid_until_ns:
+            self._inner.shorten(before.valid_until_ns)
+        if self._until_ns != until_ns:
+            self._inner.bound(self._until_ns)
         if self._max_validity_ns is not None:
             self._inner.note_unanswered(self._max_validity_ns)
         if self._is_paused:
@@ -102,6 +109,13 @@ class SlotRenewal:
         """Resume renewals."""
         self._is_paused = False
         self._inner.resume()
+
+    def shorten(self, valid_until_ns: int) -> None:
+        """Shorten the validity, also if `reroute` replaces the renewal during this call."""
+        shortened = None
+        while shortened is not self._inner:
+            shortened = self._inner
+            shortened.shorten(valid_until_ns)
 
     def note_unanswered(self, max_validity_ns: int) -> None:
         """Limit the validity of later renewals to ``max_validity_ns``."""
