@@ -25,9 +25,10 @@ def test_outer_holder_sees_a_loss_that_a_nested_release_has_noticed(scenario):
             assert holder.do(each.acquire)
         scenario.servers.erase()
         for each in (inner, lock, lock):
+            assert holder.do(lambda: lock.lost.is_set()) is (each is lock)
             with pytest.raises(LockLost):
                 holder.do(each.release)
-            assert holder.do(lambda: lock.lost.is_set())
+        assert holder.do(lambda: lock.lease) is None
 
         assert holder.do(lock.acquire)
         assert holder.do(lambda: (lock.hold_count, lock.lost.is_set())) == (1, False)

@@ -312,8 +312,11 @@ def test_lock_is_lost_when_validity_expires_even_if_key_exists(
             OPERATIONS[operation](lock)
     with pytest.raises(LockLost):
         lock.release()  # a partial release of a lease that has ended
-    assert lock.lease is None
     eventually(lambda: lock_server.locks() == [], 1, "the remaining holds are deleted")
+    assert lock.lost.is_set()
+    with pytest.raises(LockLost):
+        lock.release()
+    assert lock.lease is None
 
 
 @each_api
