@@ -13,6 +13,7 @@ cdef extern from "Python.h":
 
 cdef enum:
     CALL_SITE_CACHE_SIZE = 251
+    MAX_THREAD_LABELS = 256     # for each call site
 
 cdef list call_site_cache = [None] * CALL_SITE_CACHE_SIZE  # a direct-mapped cache
 cdef object labels = None           # `redbolt._holders.labels`, imported on first use
@@ -20,10 +21,11 @@ cdef object labels = None           # `redbolt._holders.labels`, imported on fir
 
 @final
 cdef class CallSite:
-    """A call site (one bytecode instruction), with the label of its latest caller."""
+    """A call site (one bytecode instruction), with the labels of its latest caller and of its threads."""
 
     cdef object code, line, caller
     cdef bytes label
+    cdef dict thread_labels     # by thread name; a task is not listed, because its name rarely recurs
     cdef int instruction
     cdef bint is_wrapper, is_skipped
 
@@ -57,6 +59,7 @@ cdef CallSite call_site_of(frame):
 
         call_site = CallSite.__new__(CallSite)
         call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
+        call_site.thread_labels = {}
         call_site.is_wrapper = code.co_name in blocks.WRAPPER_FUNCTIONS
         call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
         call_site_cache[slot] = call_site
@@ -77,6 +80,12 @@ cdef bytes call_site_label(source, bint is_thread):
         call_site = call_site_of(frame)
     caller = "" if source is None else name_of_thread(source) if is_thread else source.get_name()
     if call_site.caller is not caller:
-        label = labels.label_for(caller, call_site.code.co_filename, call_site.line)
+        label = call_site.thread_labels.get(caller) if is_thread else None
+        if label is None:
+            label = labels.label_for(caller, call_site.code.co_filename, call_site.line)
+            if is_thread:
+                if len(call_site.thread_labels) >= MAX_THREAD_LABELS:
+                    call_site.thread_labels.clear()
+                call_site.thread_labels[caller] = label
         call_site.caller, call_site.label = caller, label
     return call_site.label
