@@ -309,6 +309,7 @@ def test_invalid_arguments_are_usage_errors(node: LocalNode) -> None:
         assert message in result.stderr
 
 
+@pytest.mark.heavy
 def test_command_receives_terminal_input_and_ctrl_c(node: LocalNode) -> None:
     """The command reads from the terminal, and Ctrl-C reaches it."""
     pid, terminal = pty.fork()

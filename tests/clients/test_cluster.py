@@ -86,6 +86,7 @@ LOCK_FACTORIES: dict[str, Callable[[Any], Any]] = {
 LOCKER_KEYS = [*"abcdef", "task:{}"]  # the slots of these keys cover all primaries
 
 
+@pytest.mark.heavy
 def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalCluster) -> None:
     locker = redbolt.Locker(cluster.url, prefix="by key:", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
     for key in LOCKER_KEYS:

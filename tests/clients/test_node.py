@@ -121,6 +121,7 @@ def full_error_text(error: BaseException | None) -> str:
 
 @pytest.mark.parametrize("secret", ["sesame", *(f"se{sign}same" for sign in "/@#?:[]%&=+ \u2100")])
 @pytest.mark.parametrize("user", [":", "ann:", "", "x:1"])
+@pytest.mark.heavy
 def test_special_characters_in_a_url_password_are_parsed_or_rejected_without_leaking(
     secret: str, user: str
 ) -> None:

@@ -126,6 +126,7 @@ def cluster_client(harness, cluster):
     return harness.close_later(harness.module.RedisCluster(host=host, port=int(port)))
 
 
+@pytest.mark.heavy
 def test_cluster_client_uses_the_engine(cluster, harness, engine_kind):
     client = cluster_client(harness, cluster)
     check_lock_cycle(harness, client, engine_kind)

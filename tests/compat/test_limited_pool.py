@@ -51,6 +51,7 @@ def test_pool_counts_as_limited_unless_max_connections_is_the_default(valkey, ki
     assert (len(state_of(client).slots) == 1) == is_limited
 
 
+@pytest.mark.heavy
 def test_install_adds_at_most_two_connections_to_a_limited_pool(harness, proxy):
     pool = redis.BlockingConnectionPool.from_url(proxy.url, max_connections=8)
     client = harness.close_later(redis.Redis(connection_pool=pool))

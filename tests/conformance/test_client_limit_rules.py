@@ -2,6 +2,8 @@
 
 from contextlib import ExitStack
 
+import pytest
+
 from tests.conformance.cases import rule
 from tests.conformance.entry_styles import WITH_STATEMENT
 from tests.conformance.scenario import TIMEOUT
@@ -9,6 +11,7 @@ from tests.support.client_limit import client_limit
 
 
 @rule("quorum")  # only directly reachable Redis servers have this capability
+@pytest.mark.heavy
 def test_callers_share_open_connections_when_servers_are_at_their_client_limit(scenario):
     assert scenario.enter(WITH_STATEMENT, False).leave() is None
     scenario.servers.wait_for_writes()

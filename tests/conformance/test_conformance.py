@@ -4,6 +4,7 @@ import gc
 import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 
+import pytest
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
@@ -147,6 +148,7 @@ def test_keys_expire_except_for_the_documented_ones(scenario):
 
 
 @rule("flat memory")
+@pytest.mark.heavy
 def test_memory_does_not_grow_with_the_number_of_lock_names(scenario, monkeypatch):
     """A leak adds at least one object per name, whereas a bounded cache levels off."""
     names, batches = 10, 40

@@ -71,6 +71,7 @@ def pause(servers):
 @pytest.mark.parametrize(("count", "stopped"), [(1, 1), (5, 3), (5, 5)])
 @pytest.mark.parametrize("wait", [0, 0.1, 3])
 @simulated
+@pytest.mark.heavy
 async def test_acquire_without_a_quorum_fails_within_blocking_timeout_plus_node_timeout(
     count, stopped, wait, scenario
 ):
@@ -188,6 +189,7 @@ def test_each_waiter_gets_a_turn_within_the_limit(outsiders):
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.heavy
 def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(seed):
     assert simulate_overtaking(seed).grants >= 150
 
@@ -195,6 +197,7 @@ def test_later_arrivals_overtake_a_caller_only_within_the_bound_under_any_load(s
 @pytest.mark.parametrize(
     ("seed", "event"), [(633, "grants during a backoff"), (733, "simultaneous calls reordered")]
 )
+@pytest.mark.heavy
 def test_the_overtaking_bound_allows_for_backoffs_and_simultaneous_calls(seed, event):
     assert simulate_overtaking(seed).seen[event] > CALLERS_PER_TURN
 

@@ -23,6 +23,7 @@ def is_renewed_type(lock_type):
 
 @pytest.mark.slow
 @rule(applies_to=is_renewed_type, callers=["threads"])
+@pytest.mark.heavy
 def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, request):
     """The lock object and its thread both stay alive, so nothing else would end the renewal."""
 
@@ -51,6 +52,7 @@ def is_outside_backends(point):
 
 
 @rule(applies_to=is_renewed_type, callers=["tasks"])
+@pytest.mark.heavy
 def test_lock_is_released_at_task_end_after_an_interrupt_at_the_start_of_aexit(scenario):
     async def block():
         async with manager_of(scenario, scenario.reused_lock):

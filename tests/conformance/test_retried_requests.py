@@ -100,6 +100,7 @@ def refusals_of_attempts(lock_type):
 
 
 @rule(DIRECT_REDIS, supports_replicas)
+@pytest.mark.heavy
 def test_attempt_is_retried_with_all_arguments_and_pipelined_commands(case, valkey):
     for error in refusals_of_attempts(case[1]):
         with behind_refusing_proxy(case, valkey) as (scenario, proxy):
@@ -113,6 +114,7 @@ def test_attempt_is_retried_with_all_arguments_and_pipelined_commands(case, valk
 
 
 @rule(DIRECT_REDIS, supports_replicas)
+@pytest.mark.heavy
 def test_retried_attempt_needs_its_own_replica_acknowledgement(case, valkey):
     for error in refusals_of_attempts(case[1]):
         with behind_refusing_proxy(case, valkey) as (scenario, proxy):
@@ -152,6 +154,7 @@ def test_renewal_is_retried_with_all_arguments(case, valkey, clock):
 
 
 @rule(DIRECT_REDIS, supports_replicas)
+@pytest.mark.heavy
 def test_release_is_retried_with_all_arguments_and_pipelined_commands(case, valkey):
     for error in REFUSALS:
         with behind_refusing_proxy(case, valkey) as (scenario, proxy):

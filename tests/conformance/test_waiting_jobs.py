@@ -61,6 +61,7 @@ class FirstRun:
 
 
 @rule("direct", is_plain)
+@pytest.mark.heavy
 def test_a_waiting_call_runs_the_job_after_a_failure(call, background):
     first = FirstRun(call, background, **YEARLY)
     second = background.submit(call, lambda: "ran", blocking_timeout="1h", **YEARLY)
@@ -82,6 +83,7 @@ def test_waiting_call_is_skipped_if_the_running_job_succeeds(call, background):
 
 
 @rule("direct", is_plain)
+@pytest.mark.heavy
 def test_a_waiting_call_is_skipped_at_its_deadline(call, background):
     first = FirstRun(call, background, every="24h")
     began = time.monotonic()

@@ -106,6 +106,7 @@ def test_a_lease_is_renewed_on_the_connection_of_an_event_loop(url, state):
     asyncio.run(main())
 
 
+@pytest.mark.heavy
 def test_threads_and_busy_event_loops_share_one_connection(url):
     async def use(name):
         for _ in range(10):

@@ -126,6 +126,7 @@ def test_an_unresponsive_first_address_is_skipped_on_the_next_attempt(
 
 
 @pytest.mark.parametrize("api", APIS)
+@pytest.mark.heavy
 def test_the_next_address_is_tried_if_the_first_refuses_the_connection(
     run_scenario: RunScenario, valkeys: LocalNodes, api: str
 ) -> None:
@@ -137,6 +138,7 @@ def test_the_next_address_is_tried_if_the_first_refuses_the_connection(
 
 
 @pytest.mark.parametrize("api", APIS)
+@pytest.mark.heavy
 def test_lock_follows_a_dns_change_after_a_failover(
     run_scenario: RunScenario, two_urls: list[str], api: str
 ) -> None:
@@ -144,6 +146,7 @@ def test_lock_follows_a_dns_change_after_a_failover(
 
 
 @pytest.mark.parametrize("api", APIS)
+@pytest.mark.heavy
 def test_next_address_is_used_if_the_first_belongs_to_a_replica(
     run_scenario: RunScenario, two_urls: list[str], api: str
 ) -> None:
@@ -166,12 +169,14 @@ def test_additional_connection_stays_on_healthy_server_after_dns_change(run_scen
     ]
 
 
+@pytest.mark.heavy
 def test_additional_connection_follows_dns_if_server_closed_the_idle_one(run_scenario, two_urls):
     assert run_scenario(
         "additional_connection", old=two_urls[0], new=two_urls[1], event="moves, hangs up"
     ) == [False, False]
 
 
+@pytest.mark.heavy
 def test_round_robin_dns_causes_no_extra_connections(run_scenario: RunScenario, two_urls: list[str]) -> None:
     assert run_scenario("alternating_addresses", url=two_urls[0]) <= 2
 
@@ -184,5 +189,6 @@ def test_last_known_address_is_used_while_dns_fails(
     run_scenario("dns_fails", api=api, url=two_urls[0], answer=answer)
 
 
+@pytest.mark.heavy
 def test_readonly_on_a_new_connection_causes_a_lookup(run_scenario: RunScenario, two_urls: list[str]) -> None:
     run_scenario("new_loops", old=two_urls[0], new=two_urls[1])

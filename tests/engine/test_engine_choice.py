@@ -209,15 +209,18 @@ sys.meta_path.insert(0, Broken())
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("body", ["raise ImportError", "raise AttributeError", "raise RuntimeError", "pass"])
+@pytest.mark.heavy
 def test_a_broken_or_outdated_core_gives_the_pure_engine(valkey: LocalNode, body: str) -> None:
     code = BREAK_CORE_IMPORT.format(body=body) + LOCK_PROGRAM.format(url=valkey.url, engine=None)
 
     assert run_python(code).startswith("pure True")
 
 
+@pytest.mark.heavy
 def test_the_core_is_not_loaded_if_the_pure_engine_is_forced(valkey: LocalNode) -> None:
     assert run_python(LOCK_PROGRAM.format(url=valkey.url, engine=None), "pure") == "pure True False"
 
 
+@pytest.mark.heavy
 def test_lock_can_use_the_native_engine_after_an_import_with_pure_forced(valkey: LocalNode) -> None:
     assert run_python(LOCK_PROGRAM.format(url=valkey.url, engine="native"), "pure") == "native True True"

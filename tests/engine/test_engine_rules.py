@@ -6,6 +6,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 from redbolt._engine import contract
 from tests.support.selection import NOT_QUICK
 
@@ -15,9 +17,10 @@ RULES = re.split(r"\n(?=\d+\. )", contract.__doc__ or "")[1:]
 def is_quick(source: str, name: str) -> bool:
     test = next(node for node in ast.parse(source).body if getattr(node, "name", None) == name)
     markers = {ast.unparse(node).removeprefix("pytest.mark.") for node in test.decorator_list}
-    return "every_case" in markers or markers.isdisjoint(NOT_QUICK)
+    return "heavy" not in markers and ("every_case" in markers or markers.isdisjoint(NOT_QUICK))
 
 
+@pytest.mark.heavy
 def test_each_contract_rule_cites_existing_tests_including_a_quick_test() -> None:
     sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
     known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}

@@ -143,6 +143,7 @@ def test_a_release_reaches_a_server_that_was_busy_with_a_script(make, valkey) ->
 @pytest.mark.parametrize("mode", APIS)
 @pytest.mark.parametrize("operation", ["attempt", "release"])
 @pytest.mark.parametrize("lock_type", LOCKS)
+@pytest.mark.heavy
 def test_failed_undo_is_retried_for_each_lock_type(
     engine_kind, valkey, error_proxy, lock_type, operation, mode
 ) -> None:

@@ -281,6 +281,7 @@ def test_a_flood_of_replies_delays_neither_a_request_nor_the_watchdog(engine_of,
             node.check()  # the pure engine needs seconds of processor time to read the whole flood
 
 
+@pytest.mark.heavy
 def test_unread_pushes_do_not_accumulate_in_memory(engine_of) -> None:
     begun = threading.Event()
     pushes = flood(b"", push("m", b"x" * 60_000), [], 0.3)

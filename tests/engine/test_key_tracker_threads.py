@@ -323,6 +323,7 @@ def test_signal_handler_that_calls_wake_ends_a_wait(make_tracker, valkey: LocalN
 
 
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.heavy
 def test_interrupts_at_arbitrary_moments_leak_no_keys_or_descriptors(
     make_tracker, valkeys: LocalNodes, count: int
 ) -> None:

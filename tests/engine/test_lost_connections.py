@@ -61,6 +61,7 @@ def test_an_unconfirmed_release_is_sent_again_on_a_new_connection(actors, middle
 
 
 @each_api
+@pytest.mark.heavy
 def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connection(
     actors, middlebox, valkey
 ):
@@ -251,6 +252,7 @@ input()
 """
 
 
+@pytest.mark.heavy
 def test_release_during_interpreter_shutdown_reconnects_to_a_host_name(engine_kind, valkey):
     command = [sys.executable, "-c", RELEASES_IN_FINALIZER, f"redis://localhost:{valkey.port}", engine_kind]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
@@ -272,6 +274,7 @@ sys.kept = [*sys.modules.values()], lock.lease  # the interpreter clears the glo
 """
 
 
+@pytest.mark.heavy
 def test_exit_with_a_held_lock_prints_no_ignored_exception(engine_kind, valkey):
     command = [sys.executable, "-c", EXITS_WITH_CLEARED_GLOBALS, valkey.url, engine_kind]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)

@@ -115,6 +115,7 @@ def test_timeout_while_waiting_for_a_connection_quotes_the_servers_refusal(busy_
 
 
 @pytest.mark.parametrize("mode", ["other words", "hang-up"])
+@pytest.mark.heavy
 def test_new_connections_are_opened_once_the_server_accepts_them_again(
     busy_engine, refusing_proxy, clock, mode
 ):

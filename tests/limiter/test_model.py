@@ -216,6 +216,7 @@ class ModelChecker:
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.heavy
 def test_random_calls_give_the_same_results_as_the_model(engine_kind, valkey, clock, monkeypatch, seed):
     # A waiter that wakes a second late books again, and a stall of the machine must not cause that.
     monkeypatch.setattr("redbolt._limiter.waiting._MAX_LATENESS_NS", HOUR * 10**9)

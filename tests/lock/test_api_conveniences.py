@@ -137,6 +137,7 @@ def run(code):
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
 
 
+@pytest.mark.heavy
 def test_redbolt_asyncio_for_tasks_needs_no_separate_import():
     assert run("import redbolt; print(redbolt.asyncio.Lock.__module__)").stdout == "redbolt.asyncio.lock\n"
 

@@ -116,6 +116,7 @@ def test_handler_that_extends_a_compat_lock_at_any_point_of_an_extension_returns
         check_each_point(request, lambda name: redis_py.Lock(client, name, 50, thread_local=False), check)
 
 
+@pytest.mark.heavy
 def test_handler_that_extends_and_releases_at_any_point_of_an_extension_frees_the_lock(
     request, valkey, engine_kind
 ):

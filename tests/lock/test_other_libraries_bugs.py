@@ -682,6 +682,7 @@ def test_lease_is_renewed_in_a_forked_child(engine_kind: str, node: LocalNode) -
 
 
 # Guards against the bug in tox-dev/filelock issue 634.
+@pytest.mark.heavy
 def test_forked_child_does_not_release_its_parents_lock(engine_kind: str, node: LocalNode) -> None:
     with program(
         "forks", "while_holding", urls=[node.url], engine_kind=engine_kind, thread_local=True

@@ -86,6 +86,7 @@ def single_word_names(names):
     return {name for name in names if re.fullmatch("_[a-z]+", name)}
 
 
+@pytest.mark.heavy
 def test_no_lock_class_uses_a_single_word_private_name():
     taken = {}
     for path, kind in lock_classes():

@@ -99,6 +99,7 @@ def test_no_warning_follows_a_refused_argument(valkey, warnings, api, method):
     assert not warnings()
 
 
+@pytest.mark.heavy
 def test_unentered_manager_warns_without_a_traceback_at_interpreter_exit(valkey):
     program = f"import redbolt; kept = redbolt.Lock({valkey.url!r}, 'name').resume('wrong')"
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -186,11 +186,13 @@ def outcomes_of(checker, make):
 
 
 @each_entry_point(ENTRY_POINTS)
+@pytest.mark.heavy
 def test_option_passed_as_an_argument_is_never_silently_ignored(entry_point, checker):
     assert not bad_outcomes(outcomes_of(checker, checker.make))
 
 
 @each_entry_point(ENTRY_POINTS)
+@pytest.mark.heavy
 def test_option_passed_to_connect_is_never_silently_ignored(entry_point, checker):
     """The option reaches a factory method as a default, and a class or function through the factory passed as
     its server.
@@ -211,6 +213,7 @@ def test_option_passed_to_connect_is_never_silently_ignored(entry_point, checker
     for entry_point in ENTRY_POINTS
     if isinstance(entry_point.function, type) or entry_point.name == "leader"
 )
+@pytest.mark.heavy
 def test_option_assigned_as_an_attribute_is_never_silently_ignored(entry_point, checker):
     def assign(created, option):
         setattr(created.result, option, SAMPLES[option])

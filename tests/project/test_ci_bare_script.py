@@ -22,6 +22,7 @@ def output_of(*command):
 
 
 @pytest.mark.parametrize("is_in_path", [True, False], ids=["in PATH", "outside PATH"])
+@pytest.mark.heavy
 def test_ci_bare_script_hides_installed_programs(is_in_path, tmp_path, monkeypatch):
     server = tmp_path / "some-server"
     server.touch(0o755)

@@ -41,6 +41,7 @@ def foreign_writes(source):
     ]
 
 
+@pytest.mark.heavy
 def test_no_other_module_assigns_a_field_of_a_lease():
     found = {
         (path.relative_to(SOURCES).as_posix(), target)

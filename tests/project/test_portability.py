@@ -51,6 +51,7 @@ with redbolt.local.LocalNodes() as nodes:
 @pytest.mark.gate
 @pytest.mark.every_case
 @pytest.mark.parametrize("location", ["folder", "archive"])
+@pytest.mark.heavy
 def test_package_works_without_deprecated_module_attributes(location, tmp_path, monkeypatch):
     monkeypatch.delenv("REDBOLT_ENGINE", raising=False)  # no extension can be imported from an archive
     path = PACKAGE.parent

@@ -103,6 +103,7 @@ def test_stopped_node_does_not_count_towards_the_quorum(
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("dead", [0, 1])
+@pytest.mark.heavy
 def test_contending_threads_lose_no_update(redlock, clients, valkeys, background, dead):
     for node in valkeys[:dead]:
         node.kill()

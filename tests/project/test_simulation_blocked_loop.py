@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from tests.simulation import simulate_blocked_loop
 from tests.simulation.blocked_loop import BlockedLoop
 from tests.simulation.mutual_exclusion import NAME
 
 
+@pytest.mark.heavy
 def test_no_caller_enters_without_a_valid_lease_when_the_event_loop_is_blocked():
     seen = simulate_blocked_loop(8).seen
     assert seen["blocked beyond a lease"]

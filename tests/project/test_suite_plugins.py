@@ -24,6 +24,9 @@ def test_sampled(engine_kind, number): pass
 @numbers
 def test_table(number): pass
 @engines
+@pytest.mark.heavy
+def test_costly(engine_kind): pass
+@engines
 @numbers
 @pytest.mark.slow
 @pytest.mark.every_case
@@ -220,11 +223,20 @@ def test_stalled():
 """
 
 
-def run(folder, source, *options):
+def run(folder, source, *options, case=""):
     path = folder / "test_it.py"
     path.write_text(f"import time, pytest\n{source}")
     plugins = ["-p", "tests.support.selection", "-p", "tests.support.timing_retries"]
-    command = [sys.executable, "-m", "pytest", "-rA", f"--rootdir={folder}", *plugins, *options, path]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-rA",
+        f"--rootdir={folder}",
+        *plugins,
+        *options,
+        f"{path}{case}",
+    ]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
 
 
@@ -237,11 +249,17 @@ def test_the_tiers_run_each_case_once(tmp_path):
         cases("PASSED", run(tmp_path, TIER_TESTS, tier)) for tier in ("--quick", "--gate", "--long")
     )
     assert sorted(quick + gate + long) == cases("PASSED", run(tmp_path, TIER_TESTS))
-    assert [case.partition("[")[0] for case in quick] == 2 * ["sampled"] + 3 * ["table"] + 6 * ["whole"]
-    assert {"pure" in case for case in quick[:2]} == {True, False}
+    assert [case.partition("[")[0] for case in quick] == ["sampled"] + 3 * ["table"] + 6 * ["whole"]
+    assert {"pure" in case for case in quick + gate if case.startswith("sampled")} == {True, False}
+    assert {"costly[native]", "costly[pure]"} <= set(gate)
     assert sorted(re.sub(r"-\d", "", case) for case in gate if case.startswith("gated")) == [
         f"gated[{release}-{engine}]" for release in "ab" for engine in ("native", "pure")
     ]
+
+
+def test_a_case_that_the_command_line_names_runs_in_any_tier(tmp_path):
+    named = run(tmp_path, TIER_TESTS, "--quick", case="::test_costly[pure]")
+    assert cases("PASSED", named) == ["costly[pure]"]
 
 
 def test_ci_runs_each_input_of_a_fast_test_but_samples_the_engines(tmp_path):

@@ -129,6 +129,7 @@ class ModelChecker:
 
 
 @pytest.mark.parametrize("setback_ms", [0, pytest.param(20_000, marks=pytest.mark.slow)])
+@pytest.mark.heavy
 def test_random_calls_give_the_same_results_as_the_model(server_clock, node, rng, options, setback_ms):
     stock = redbolt.Stock(node.url, node_timeout=5, **options)
     checker = ModelChecker(stock, server_clock, rng)
@@ -156,6 +157,7 @@ def test_random_calls_give_the_same_results_as_the_model(server_clock, node, rng
 
 
 @each_api
+@pytest.mark.heavy
 def test_each_engine_matches_the_model_for_threads_and_tasks(new_stock, server_clock, rng):
     checker = ModelChecker(new_stock(), server_clock, rng)
     checker.run(150)

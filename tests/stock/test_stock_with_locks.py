@@ -136,6 +136,7 @@ def test_the_sweep_leaves_a_locked_count_alone(new_stock, server_clock, node, mo
 
 
 @pytest.mark.parametrize("kind", LOCKS)
+@pytest.mark.heavy
 def test_counts_stay_exact_with_concurrent_lock_based_code(new_stock, client, kind):
     stock = new_stock(lock="lock:{article}")
     stock.add({"chair": 200, "lamp": 200})

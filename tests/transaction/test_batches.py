@@ -55,6 +55,7 @@ def test_read_size_limit_includes_values_written_earlier_in_the_batch(queue):
 
 @pytest.mark.parametrize("size", [2_000, 50_000, 150_000])
 @pytest.mark.parametrize("commands", [0, 2], ids=["plain", "every other has a command"])
+@pytest.mark.heavy
 def test_batching_does_not_read_large_values_many_times(valkey, engine_kind, size, commands):
     def reverse(number):
         def function(tx):
@@ -119,6 +120,7 @@ def random_function(rng):
 @pytest.mark.parametrize("lock_type", ["Lock"])
 @pytest.mark.parametrize("api", ["tasks"])
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 100), marks=pytest.mark.slow)], ids=len)
+@pytest.mark.heavy
 def test_batch_gives_the_same_results_as_sequential_updates(queue, seeds):
     def run_batches(groups):
         queue.data.ask("DEL", "a", "b")

@@ -118,6 +118,7 @@ def test_plain_blocks_and_transactions_exclude_each_other(data: GuardedData) -> 
     assert data.is_free()
 
 
+@pytest.mark.heavy
 def test_threads_sharing_one_lock_object_lose_no_increment(engine_kind: str, valkey: LocalNode) -> None:
     data = GuardedData("threads", engine_kind, valkey)
     for thread_local in (True, False):

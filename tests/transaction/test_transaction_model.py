@@ -171,6 +171,7 @@ def model(valkey, engine_kind):
     "seeds",
     [pytest.param(range(40), id="few"), pytest.param(range(40, 600), id="many", marks=pytest.mark.slow)],
 )
+@pytest.mark.heavy
 def test_commit_matches_direct_execution_or_writes_nothing(model, seeds):
     written = Counter(
         model.compare(*random_case(Random(seed)), ("update", "with")[seed % 2]) for seed in seeds

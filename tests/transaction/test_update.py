@@ -185,6 +185,7 @@ def test_threads_with_a_new_lock_object_per_sale_sell_exactly_the_stock(engine_k
 
 @pytest.mark.parametrize("form", ["update", "with"])
 @pytest.mark.every_case
+@pytest.mark.heavy
 def test_was_written_is_accurate_for_cancelled_callers(engine_kind, valkey, form):
     """Two of five tasks are cancelled, after a varying number of event loop iterations."""
 

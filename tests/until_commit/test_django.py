@@ -15,6 +15,7 @@ def check_cases(valkey, database_url):
     assert "Ran 0 tests" not in done.stderr
 
 
+@pytest.mark.heavy
 def test_lock_ends_with_the_transaction_on_sqlite(forced_engine, valkey, tmp_path):
     check_cases(valkey, f"sqlite3:///{tmp_path}/shop")
 

@@ -219,6 +219,7 @@ def test_released_make_targets_and_variables_still_exist(release, what):
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.heavy
 def test_released_environment_variables_are_still_read(release):
     now = project.variables(ROOT)
     assert_compatible(f"nothing reads {name}" for name in RELEASES[release]["environment"] if name not in now)

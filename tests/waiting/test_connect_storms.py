@@ -155,6 +155,7 @@ def test_unresponsive_node_is_probed_by_one_connect_at_a_time(engine_kind: str, 
 
 
 @pytest.mark.parametrize("api", ["threads", "tasks"])
+@pytest.mark.heavy
 def test_killed_connections_fail_only_the_requests_in_flight(
     engine_kind: str, api: str, valkeys: LocalNodes
 ) -> None:

@@ -106,6 +106,7 @@ LARGE_SCALE_TYPES = TYPES if os.environ.get("REDBOLT_EVERY_VARIANT") else ["Lock
     [(lock_type, 1000) for lock_type in TYPES]
     + [pytest.param(lock_type, 10_000, marks=pytest.mark.slow) for lock_type in LARGE_SCALE_TYPES],
 )
+@pytest.mark.heavy
 def test_work_grows_linearly_with_the_number_of_waiters(lock_type, size, engine_kind, valkey):
     few, many = (
         run(partial(measure_work, lock_type, valkey, engine_kind, each)) for each in (size // 10, size)

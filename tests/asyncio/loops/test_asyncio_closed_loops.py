@@ -245,6 +245,7 @@ EXIT_MODES = {
 
 
 @pytest.mark.parametrize("how", EXIT_MODES)
+@pytest.mark.heavy
 def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
     engine_kind: str, loop_kind: str, valkeys: LocalNodes, how: str
 ) -> None:
@@ -278,6 +279,7 @@ def test_a_program_that_holds_a_lock_exits_promptly_and_cleanly(
         assert_no_keys_left(urls)
 
 
+@pytest.mark.heavy
 def test_child_forked_in_a_running_loop_inherits_no_lease_and_can_lock(
     engine_kind: str, loop_kind: str, urls: list[str]
 ) -> None:

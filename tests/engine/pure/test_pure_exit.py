@@ -4,6 +4,8 @@ import gc
 import subprocess
 import sys
 
+import pytest
+
 import redbolt
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._pure.engine import Engine
@@ -23,6 +25,7 @@ for thread in set(threading.enumerate()) - {threading.current_thread()}:
 """
 
 
+@pytest.mark.heavy
 def test_a_connection_that_outlives_the_watchdog_thread_causes_no_resource_warning(valkey):
     command = sys.executable, "-W", "error", "-c", PROGRAM, valkey.url
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)

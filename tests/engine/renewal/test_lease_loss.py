@@ -680,6 +680,7 @@ def test_the_callback_thread_runs_only_while_a_lock_with_on_lost_is_held(
     eventually(lambda: callback_thread_count() == 0, 3)
 
 
+@pytest.mark.heavy
 def test_a_loss_is_reported_while_the_callback_thread_ends(
     deployment: ProxiedDeployment, monkeypatch: pytest.MonkeyPatch, clock
 ) -> None:

@@ -84,6 +84,7 @@ def test_the_watchdog_sends_pending_undos_before_it_ends(engine_kind: str, valke
 
 
 @needs_proc
+@pytest.mark.heavy
 def test_a_fork_after_the_last_lease_causes_no_warning_about_threads(
     engine_kind: str, valkey: LocalNode
 ) -> None:

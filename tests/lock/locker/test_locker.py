@@ -261,6 +261,7 @@ def test_a_failed_acquire_leaves_no_token_on_reachable_nodes(
 # ---- threads ----
 
 
+@pytest.mark.heavy
 def test_threads_sharing_one_locker_exclude_each_other(
     style, engine_kind: str, servers: list[LocalNode]
 ) -> None:

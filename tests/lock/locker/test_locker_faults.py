@@ -233,6 +233,7 @@ def release_all(locks: Locks, tokens: list[tuple[str, str | None]]) -> None:
 
 @pytest.mark.parametrize("count", [1, 5], indirect=True)
 @pytest.mark.parametrize("operation", ["release", "extend"])
+@pytest.mark.heavy
 def test_interrupted_release_or_extend_leaves_the_lock_releasable(
     style, engine_kind: str, servers: list[LocalNode], operation: str
 ) -> None:

@@ -51,6 +51,7 @@ def test_acquire_sets_random_token_with_ttl_and_release_deletes_it(any_servers: 
     assert (lock.held, lock.left()) == (False, 0.0)
 
 
+@pytest.mark.heavy
 def test_two_threads_generate_different_first_tokens(engine_kind: str, valkey: LocalNode) -> None:
     with program("tokens", "first", engine_kind=engine_kind, url=valkey.url) as process:
         one, two = json.loads(finish(process))

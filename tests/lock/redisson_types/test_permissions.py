@@ -189,6 +189,7 @@ def commands_used(lock_type: str, engine_kind: str, node: LocalNode) -> set[str]
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("lock_type", [lock_type for lock_type in SINGLE_NODE_TYPES if lock_type != "Lock"])
+@pytest.mark.heavy
 def test_every_documented_command_is_used(lock_type: str, engine_kind: str, valkey: LocalNode) -> None:
     assert set(COMMANDS[lock_type]) - commands_used(lock_type, engine_kind, valkey) == set()
 

@@ -180,6 +180,7 @@ def test_interrupted_inner_block_keeps_the_outer_holds(lock_server: LockServer) 
     expect_no_locks(lock_server)
 
 
+@pytest.mark.heavy
 def test_interrupted_force_unlock_can_be_retried(lock_server: LockServer) -> None:
     for number, at in enumerate(
         interrupt_points(lambda name: lock_held_twice(lock_server, name), ReentrantLock.force_unlock)

@@ -295,6 +295,7 @@ def test_consecutive_hand_offs_leave_no_token_on_a_delayed_node(
         assert_no_keys_left(valkeys, 2)
 
 
+@pytest.mark.heavy
 def test_hand_offs_work_while_nodes_are_paused_and_resumed(engine_kind: str, valkeys: LocalNodes) -> None:
     """Nodes are paused and resumed one after another. There is never more than one holder, every worker
     acquires the lock, and no token is left.

@@ -66,6 +66,7 @@ def test_leases_that_are_never_released_do_not_pile_up(valkey, thread_local):
     assert count_alive(leases) == 1
 
 
+@pytest.mark.heavy
 def test_the_lost_leases_of_ended_tasks_do_not_pile_up(valkey):
     lock, leases = redbolt.asyncio.Lock(valkey.url, "name"), []
 

@@ -108,6 +108,7 @@ def test_an_unanswered_release_is_reported(caller, lock_type, valkey, name):
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["own objects", "one object"])
+@pytest.mark.heavy
 def test_mutual_exclusion_holds_when_callers_race_with_block_entry_and_exit(
     caller, lock_type, valkey, name, shared
 ):
@@ -162,6 +163,7 @@ def test_a_reentrant_hold_outlives_its_lock_object(valkey, name):
 
 
 @pytest.mark.parametrize("step", ["enter", "exit"])
+@pytest.mark.heavy
 def test_block_entry_or_exit_interrupted_at_any_instruction_leaves_no_key(lock_type, valkey, name, step):
     def prepare(number):
         lock = getattr(redbolt, lock_type)(valkey.url, f"{name}:{number}")
@@ -258,6 +260,7 @@ def test_copying_a_lock_inside_its_block_raises_type_error(caller, valkey, name)
     expect_no_keys(valkey, name)
 
 
+@pytest.mark.heavy
 def test_token_label_tracks_the_call_site_and_thread_name(valkey, engine_kind, monkeypatch):
     def label(lock):
         return lock.lease.token.split(b":")[-3:]

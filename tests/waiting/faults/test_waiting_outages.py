@@ -56,6 +56,7 @@ def test_waiter_tracks_again_after_its_connection_is_killed(any_deployment: Depl
     assert waiting.result().at - freed < MAX_WAKE_DELAY
 
 
+@pytest.mark.heavy
 def test_release_is_noticed_if_the_tracking_connection_is_killed_with_it(any_deployment: Deployment) -> None:
     for number in range(10):
         any_deployment.take(token=f"token {number}")

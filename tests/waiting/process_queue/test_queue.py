@@ -327,6 +327,7 @@ def test_callers_that_share_a_thread_local_lock_acquire_in_order(deployment: Dep
 
 
 @pytest.mark.parametrize("renewed", [False, True])
+@pytest.mark.heavy
 def test_fifty_threads_all_acquire_and_lose_no_update(deployment: Deployment, renewed: bool) -> None:
     """The order of acquisition depends on thread scheduling, so it is not checked."""
     threads, rounds = 50, 6
@@ -361,6 +362,7 @@ def test_fifty_threads_all_acquire_and_lose_no_update(deployment: Deployment, re
 # ---- forks ----
 
 
+@pytest.mark.heavy
 def test_a_forked_child_starts_with_an_empty_queue(deployment: Deployment) -> None:
     with program(
         "local_queues",
