@@ -184,7 +184,11 @@ class DatabaseServers:
         """A call returns when its writes are committed, so none is pending."""
 
     def _rows(self, condition):
-        return self._server.admin(f"SELECT * FROM redbolt_locks WHERE {condition}")
+        with closing(self._connection.cursor()) as cursor:
+            cursor.execute(f"SELECT * FROM redbolt_locks WHERE {condition}")
+            rows = list(cursor.fetchall())
+        self._connection.commit()
+        return rows
 
     def permanent_keys(self):
         return self._rows(f"expires > ({self._server.now} + 30) * 1000000")

@@ -268,24 +268,25 @@ def test_next_request_of_a_pool_thread_cannot_use_the_lock_of_an_open_block(scen
 
 # ---- overlapping blocks ----
 
-WARM_UP_STEPS, STEPS, MAX_STEPS = 50, 200, 2000
+WARM_UP_STEPS, MIN_STEPS, MAX_STEPS = 20, 40, 2000
+MAX_GROWTH = 100  # objects
 
 
 def is_checkpoint(step):
-    return step == WARM_UP_STEPS or (step >= WARM_UP_STEPS + STEPS and step % WARM_UP_STEPS == 0)
+    return step == WARM_UP_STEPS or (step >= WARM_UP_STEPS + MIN_STEPS and step % WARM_UP_STEPS == 0)
 
 
-def is_object_count_stable(counts):
+def is_object_count_stable(counts, step):
     """Record the number of live objects, and return whether it is close to the number after the warm-up.
 
     The count first waits for unconfirmed releases, which keep their leases until the reply is read. A
     `RedLock` also keeps requests to a slow server for a while, so the caller retries: only a real leak stays
-    high.
+    high. It adds at least one object per step, which is twice the limit.
     """
     eventually(lambda: not unconfirmed._state.pending, TIMEOUT)
     gc.collect()
     counts.append(len(gc.get_objects()))
-    return len(counts) > 1 and counts[-1] - counts[0] < STEPS / 2
+    return len(counts) > 1 and counts[-1] - counts[0] < min((step - WARM_UP_STEPS) / 2, MAX_GROWTH)
 
 
 def lock_for_step(scenario, step):
@@ -307,10 +308,10 @@ def test_a_thread_that_locks_hand_over_hand_keeps_no_ended_blocks(scenario, bloc
             before.close()
         assert getattr(entered, "held", True)
         before = stack
-        if is_checkpoint(step) and is_object_count_stable(counts):
+        if is_checkpoint(step) and is_object_count_stable(counts, step):
             break
     before.close()
-    assert counts[-1] - counts[0] < STEPS / 2
+    assert counts[-1] - counts[0] < MAX_GROWTH
 
 
 @rule("flat memory", has_no_client, callers=["tasks"])
@@ -322,9 +323,9 @@ def test_a_task_that_locks_hand_over_hand_keeps_no_ended_blocks(scenario):
             await stack.enter_async_context(lock_for_step(scenario, step))
             await before.aclose()
             before = stack
-            if is_checkpoint(step) and await asyncio.to_thread(is_object_count_stable, counts):
+            if is_checkpoint(step) and await asyncio.to_thread(is_object_count_stable, counts, step):
                 break
         await before.aclose()
         return counts[-1] - counts[0]
 
-    assert asyncio.run(walk()) < STEPS / 2
+    assert asyncio.run(walk()) < MAX_GROWTH

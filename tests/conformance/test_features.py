@@ -11,6 +11,7 @@ from redbolt import LockLost, LockNotOwned, NodesUnavailable
 from tests.conformance.cases import rule
 from tests.conformance.entry_styles import GUARDS
 from tests.conformance.scenario import TIMEOUT, wait_for_entry
+from tests.conformance.servers import wake_sql_renewal
 from tests.conformance.test_conformance import SHORT_WAIT, is_loss, snapshot_held_by_other_client
 from tests.support.clients import SLACK, eventually
 
@@ -22,6 +23,7 @@ def members(lock):
 def lose_all_locks(scenario, clock):
     scenario.servers.erase()
     clock(scenario.servers.notices_loss_after)
+    wake_sql_renewal()
 
 
 # ---- re-entry ----
@@ -188,6 +190,7 @@ def test_a_lease_is_renewed_until_max_hold_and_then_lost(scenario, clock):
     holds = scenario.enter_in_parallel(scenario.styles)
     scenario.servers.wait_for_writes()
     clock(11)
+    wake_sql_renewal()
     eventually(lambda: min(ask_holders(holds, lambda lock: lock.left())) > 20, what="the lease is renewed")
     scenario.servers.wait_for_writes()
     clock(27)
