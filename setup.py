@@ -33,6 +33,8 @@ if sys.platform == "darwin":
     # macOS has no OpenSSL headers. Homebrew's are searched last, so that the user's CPPFLAGS take precedence.
     CFLAGS += [f"-idirafter{prefix}/opt/openssl@3/include" for prefix in ("/opt/homebrew", "/usr/local")]
 OPTIMIZE = ["-O3", "-g0"]
+if sys.platform == "linux":
+    OPTIMIZE += ["-fno-plt"]  # saves a jump in each call of the C API
 SANITIZE = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined"]
 DIRECTIVES = {"language_level": 3, "boundscheck": False, "wraparound": False}
 
