@@ -8,7 +8,6 @@ Arguments, results and errors travel as pickles. The process makes one call at a
 """
 
 import pkgutil
-import subprocess
 import sys
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
@@ -28,18 +27,11 @@ class OldProcess:
         self._release = release
 
     def __enter__(self):
-        environment = old_release.environment(self._release)
+        source = old_release.source(self._release)
         self._connection, child_end = Pipe()
         with child_end:
-            command = [
-                sys.executable,
-                "-m",
-                __name__,
-                str(child_end.fileno()),
-                old_release.source(self._release),
-            ]
-            self._process = subprocess.Popen(
-                command, cwd=old_release.ROOT, env=environment, pass_fds=[child_end.fileno()]
+            self._process = old_release.start(
+                "-m", __name__, source, release=self._release, stdin=child_end.fileno()
             )
         return self
 
@@ -50,7 +42,6 @@ class OldProcess:
     def kill(self):
         """End the process as a crash does: it releases nothing."""
         self._process.kill()
-        self._process.wait()
 
     def create(self, path, /, *arguments, **options):
         """Create an instance of the class with this dotted path in the process, and return a proxy for it."""
@@ -118,5 +109,5 @@ def _serve(connection):
 if __name__ == "__main__":
     import redbolt
 
-    assert Path(redbolt.__file__).is_relative_to(sys.argv[2]), "another redbolt was imported"
-    _serve(Connection(int(sys.argv[1])))
+    assert Path(redbolt.__file__).is_relative_to(sys.argv[1]), "another redbolt was imported"
+    _serve(Connection(sys.stdin.fileno()))

@@ -2,11 +2,13 @@
 
 import os
 import subprocess
-import sys
 import tempfile
+from functools import cache
 from pathlib import Path
 
-__all__ = ["COMMITS", "RELEASES", "environment", "run", "since", "source"]
+from tests.support.fork_server import ForkServer
+
+__all__ = ["COMMITS", "RELEASES", "environment", "run", "since", "source", "start"]
 
 COMMITS = {
     "0.1.0-1": "e5c6cf9",
@@ -25,6 +27,11 @@ COMMITS = {
 RELEASES = tuple(COMMITS)[1:]
 """The releases that most upgrade tests run. The first release lacks most of the tested features."""
 ROOT = Path(__file__).parents[2]
+
+# Importing these takes far longer than a test, so the processes of a release are forked after the imports.
+# valkey-py is left out, because redbolt raises other error classes once it is imported.
+_DEPENDENCIES = "redis.asyncio", "psycopg", "pymysql"
+_MODULES = "redbolt.asyncio", "redbolt.local", "redbolt.sql"
 
 
 def since(release):
@@ -60,7 +67,26 @@ def environment(release=RELEASES[0]):
     return {**os.environ, "PYTHONPATH": str(source(release)), "REDBOLT_ENGINE": "pure"}
 
 
+def start(*arguments, release=RELEASES[0], stdin=None, stdout=None):
+    """Start ``-c program ...`` or ``-m module ...`` in a new process of the release, and return it."""
+    return _fork_server(release).start(arguments, environment(release), stdin, stdout)
+
+
 def run(*arguments, release=RELEASES[0]):
-    """Run Python with these arguments on the release, and return its output as bytes."""
-    command = [sys.executable, *arguments]
-    return subprocess.check_output(command, cwd=ROOT, env=environment(release), timeout=60)
+    """Run a program as `start` does, and return its output as bytes."""
+    with tempfile.TemporaryFile() as output:
+        with start(*arguments, release=release, stdout=output.fileno()) as process:
+            if exit_code := process.wait():
+                raise subprocess.CalledProcessError(exit_code, arguments)
+        output.seek(0)
+        return output.read()
+
+
+@cache
+def _fork_server(release):
+    return _common_fork_server().extend(release, source(release), _MODULES, environment(release))
+
+
+@cache
+def _common_fork_server():
+    return ForkServer.launch(_DEPENDENCIES, ROOT, {**os.environ, "PYTHONPATH": ""})

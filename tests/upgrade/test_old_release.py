@@ -2,8 +2,7 @@
 
 import asyncio
 import pickle
-import subprocess
-import sys
+import socket
 from pathlib import Path
 
 import pytest
@@ -110,21 +109,24 @@ async def check_excludes(lock, contender):
 @pytest.mark.parametrize("kind", ["Lock", "ReentrantLock"])
 def test_old_and_new_processes_exclude_one_another(release, kind, engine_kind, valkey):
     lock = getattr(redbolt, kind)(valkey.url, "name", engine=engine_kind, blocking_timeout=10)
-    command = [sys.executable, "-u", "-c", CONTENDER_PROGRAM, valkey.url, kind]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     assert lock.acquire()
-    with subprocess.Popen(command, env=old_release.environment(release), **pipes) as old:
+    ours, theirs = socket.socketpair()
+    with theirs:
+        streams = {"stdin": theirs.fileno(), "stdout": theirs.fileno()}
+        old = old_release.start("-c", CONTENDER_PROGRAM, valkey.url, kind, release=release, **streams)
+
+    with old, ours, ours.makefile() as output:
         try:
-            assert Path(old.stdout.readline().strip()).is_relative_to(old_release.source(release))
-            assert old.stdout.readline() == "False\n"
+            assert Path(output.readline().strip()).is_relative_to(old_release.source(release))
+            assert output.readline() == "False\n"
         finally:
             lock.release()
-        assert old.stdout.readline() == "held\n"
+        assert output.readline() == "held\n"
         assert not lock.acquire(blocking=False)
-        old.stdin.close()
+        ours.shutdown(socket.SHUT_WR)
         assert lock.acquire()
         lock.release()
-    assert old.returncode == 0
+        assert old.wait() == 0
 
 
 def test_a_lock_of_an_old_process_can_be_resumed(release, engine_kind, valkey):
