@@ -5,6 +5,7 @@ from contextlib import suppress
 import pytest
 
 from redbolt import LockLost, NodesUnavailable
+from redbolt._sql.database import Database
 from tests.conformance.cases import rule
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.test_unanswered_release import proxies  # noqa: F401
@@ -118,3 +119,24 @@ def test_error_of_owned_asks_for_a_release_after_the_session_timeout(proxies, sc
     for proxy in proxies:
         proxy.clear_faults()
     assert isinstance(hold.leave(), LockLost)
+
+
+@rule("keys", lambda lock_type: lock_type.name == "Lock", lacks={"extend"}, features={"renewal"})
+def test_new_acquire_does_not_race_with_the_removal_of_a_row_that_is_gone(scenario, monkeypatch):
+    removals = []
+    lock = scenario.reused_lock
+    with scenario.caller() as holder:
+        assert holder.do(lock.acquire)
+        scenario.servers.erase()
+        assert not holder.do(lock.owned)
+
+        track = Database.track
+
+        def record(database, grant, is_abandoned=False):
+            removals.append(is_abandoned)
+            track(database, grant, is_abandoned=is_abandoned)
+
+        monkeypatch.setattr(Database, "track", record)
+        assert holder.do(lambda: lock.acquire(blocking=False))
+        holder.do(lock.release)
+    assert removals == [False]

@@ -92,5 +92,7 @@ def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixtu
 @pytest.mark.peers
 @pytest.mark.gate
 @pytest.mark.parametrize("server_fixture", ["zookeepers"])
-def test_a_holder_on_zookeeper_behaves_as_the_manual_says(servers, server_fixture, clock):
+def test_a_holder_on_zookeeper_behaves_as_the_manual_says(servers, server_fixture, clock, monkeypatch):
+    # The backend sends the heartbeats, since a jump of the clock would time out one that is under way.
+    monkeypatch.setattr("redbolt._zookeeper.session.Session._send_heartbeat", lambda session: None)
     run_programs(backends.ZooKeeper(servers), server_fixture, clock, max(PROGRAMS // 80, 20))

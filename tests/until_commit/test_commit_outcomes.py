@@ -239,7 +239,7 @@ def test_commit_behind_pgbouncer_frees_the_lock_and_the_reserved_connection(
 ):
     shop = Shop(api, valkey, sqlalchemy_url(pooled_url), pooled=True, twophase=twophase)
     pool = shop.sync_session.bind.pool
-    pools._state_of(pool).note_awaited(redbolt.Lock(valkey.url, "book"))
+    pools._state_of(pool).has_had_waiter = True
 
     def buy_cart():
         shop.hold(shop.api.Lock(valkey.url, "book"))

@@ -285,6 +285,11 @@ class RowGrant(SessionGrant):
 
     def abandon(self) -> None:
         self.end()
+        if self.lost == self._gone_reason:
+            # There is nothing to remove. On MySQL, trying would lock the row, and so refuse an acquire.
+            self.row.database.forget(self)
+            return
+
         self.until_ns = now_ns() + self.row.lease_ns
         self.due_ns = 0
         self.is_abandoned = True
