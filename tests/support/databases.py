@@ -3,6 +3,8 @@ the password ``secret``. REDBOLT_TEST_MYSQLD names a ``mysqld`` of MySQL to use 
 REDBOLT_TEST_INITDB the ``initdb`` of another PostgreSQL.
 """
 
+import fcntl
+import hashlib
 import os
 import shutil
 import signal
@@ -23,6 +25,8 @@ from .ports import free_port
 
 # The servers refuse to run as root.
 AS_USER = {"user": "nobody", "group": "nogroup"} if os.geteuid() == 0 else {}
+
+TEMPLATES = Path(__file__).parents[2] / "build" / "databases"
 
 
 def program(name, package):
@@ -78,6 +82,28 @@ class Server:
     def _call(self, *command):
         assert self._popen(*command).wait() == 0, (self.home / "log").read_text()
 
+    def _initialize(self, installer, *options, paths):
+        """Create the folder ``data``. The installer runs once for its options; later servers get a copy.
+
+        ``paths`` are the installer's first arguments, which name this server's own folders.
+        """
+        version = Path(installer).stat()
+        key = repr((str(installer), version.st_size, version.st_mtime, options))
+        template, data = TEMPLATES / hashlib.sha256(key.encode()).hexdigest()[:16], self.home / "data"
+        TEMPLATES.mkdir(parents=True, exist_ok=True)
+        with template.with_suffix(".lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not template.exists():
+                self._call(installer, *paths, *options)
+                with tempfile.TemporaryDirectory(dir=TEMPLATES) as scratch:
+                    shutil.copytree(data, Path(scratch, "data")).rename(template)
+                return
+
+        subprocess.run(["cp", "-R", template, data], check=True)
+        data.chmod(0o700)
+        if AS_USER:
+            subprocess.run(["chown", "-R", "{user}:{group}".format(**AS_USER), data], check=True)
+
     def start(self):
         def is_ready():
             assert self.process.poll() is None, (self.home / "log").read_text()
@@ -111,7 +137,9 @@ class PostgreSQL(Server):
 
     def create(self):
         initdb = _initdb()
-        self._call(initdb, "-D", "data", "-U", "admin", "--no-sync", "--no-locale", "-E", "UTF8")
+        self._initialize(
+            initdb, "-U", "admin", "--no-sync", "--no-locale", "-E", "UTF8", paths=["-D", "data"]
+        )
         rules = "host all,replication admin 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
         (self.home / "data/pg_hba.conf").write_text(rules)
         self._start_from(initdb.parent)
@@ -220,14 +248,20 @@ class MariaDB(Server):
 
     def create(self):
         mysqld = os.environ.get("REDBOLT_TEST_MYSQLD")
-        files = ["--no-defaults", f"--datadir={self.home}/data", f"--tmpdir={self.home}"]
-        files += ["--innodb-redo-log-capacity=8M" if mysqld else "--innodb-log-file-size=8M"]
+        paths = ["--no-defaults", f"--datadir={self.home}/data", f"--tmpdir={self.home}"]
+        log_size = "--innodb-redo-log-capacity=8M" if mysqld else "--innodb-log-file-size=8M"
         if mysqld:
-            self._call(mysqld, *files, "--initialize-insecure")
+            self._initialize(shutil.which(mysqld), log_size, "--initialize-insecure", paths=paths)
         else:
             install = program("mariadb-install-db", "mariadb-server")
-            self._call(install, *files, "--auth-root-authentication-method=normal", "--skip-test-db")
-        self.command = [mysqld or program("mariadbd", "mariadb-server"), *files, f"--port={self.port}"]
+            options = log_size, "--auth-root-authentication-method=normal", "--skip-test-db"
+            self._initialize(install, *options, paths=paths)
+        self.command = [
+            mysqld or program("mariadbd", "mariadb-server"),
+            *paths,
+            log_size,
+            f"--port={self.port}",
+        ]
         self.command += ["--bind-address=127.0.0.1", f"--socket={self.home}/socket", "--loose-mysqlx=0"]
         self.command += [f"--innodb-flush-log-at-trx-commit={1 if self._fsync else 2}", "--skip-log-bin"]
         self.command += self._options

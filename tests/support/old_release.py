@@ -30,8 +30,11 @@ ROOT = Path(__file__).parents[2]
 
 # Importing these takes far longer than a test, so the processes of a release are forked after the imports.
 # valkey-py is left out, because redbolt raises other error classes once it is imported.
-_DEPENDENCIES = "redis.asyncio", "psycopg", "pymysql"
-_MODULES = "redbolt.asyncio", "redbolt.local", "redbolt.sql"
+_DEPENDENCIES = "redis.asyncio", "psycopg", "pymysql", "encodings.idna", "pkgutil", __name__
+_MODULES = (
+    "redbolt.asyncio", "redbolt.asyncio.sql", "redbolt.local", "redbolt.monitoring", "redbolt.sql",
+    "redbolt._sql.mysql", "redbolt._sql.postgresql",
+)  # fmt: skip
 
 
 def since(release):

@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import socket
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,11 @@ with redbolt.Lock(sys.argv[1], "name").resume(sys.argv[2]):
 
 
 def pickled_by_release(release, url, expressions):
-    expressions = pickles.supported_by_release(release, expressions)
+    return _pickled(release, url, *pickles.supported_by_release(release, expressions))
+
+
+@cache
+def _pickled(release, url, *expressions):
     return pickle.loads(old_release.run("-m", pickles.__name__, url, *expressions, release=release))
 
 
@@ -297,18 +302,24 @@ def test_pickled_errors_keep_their_types_messages_and_attributes(pairs, pickled)
     assert error.lock_name == "name"
 
 
+@pytest.fixture(scope="module")
+def deployments():
+    with LocalCluster(replicas=0) as cluster, LocalSentinels(1, 1) as sentinels:
+        yield {"cluster": cluster, "sentinel": sentinels}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("start", "expressions"),
+    ("kind", "expressions"),
     [
-        pytest.param(lambda: LocalCluster(replicas=0), pickles.IN_CLUSTER, id="cluster"),
-        pytest.param(lambda: LocalSentinels(1, 1), pickles.BEHIND_SENTINEL, id="sentinel"),
+        pytest.param("cluster", pickles.IN_CLUSTER, id="cluster"),
+        pytest.param("sentinel", pickles.BEHIND_SENTINEL, id="sentinel"),
     ],
 )
-def test_pickled_locks_find_their_primary(release, run, start, expressions):
-    with start() as servers:
-        for data in pickled_by_release(release, servers.url, expressions).values():
-            run(check_excludes(pickle.loads(data), redbolt.Lock(servers.url, "name")))
+def test_pickled_locks_find_their_primary(release, run, deployments, kind, expressions):
+    url = deployments[kind].url
+    for data in pickled_by_release(release, url, expressions).values():
+        run(check_excludes(pickle.loads(data), redbolt.Lock(url, "name")))
 
 
 DECORATING_PROGRAM = """

@@ -10,7 +10,6 @@ from importlib import import_module
 from urllib.parse import urlsplit
 
 import redis.asyncio
-import valkey.asyncio
 
 import redbolt.asyncio
 import redbolt.local
@@ -236,7 +235,10 @@ def create(expression, url):
             import_module(f"redbolt.{module}")
             import_module(f"redbolt.asyncio.{module}")
     host, port = urlsplit(url).netloc.rpartition("@")[2].split(",")[0].split(":")
-    names = {"url": url, "host": host, "port": int(port), "redis": redis, "valkey": valkey}
+    names = {"url": url, "host": host, "port": int(port), "redis": redis}
+    if "valkey" in expression:
+        import_module("valkey.asyncio")
+        names["valkey"] = import_module("valkey")
     if "glide" in expression:
         glide = import_module("glide")
         names |= {"glide": glide, "address": glide.NodeAddress(host, int(port))}
