@@ -41,7 +41,10 @@ class RedisServers:
     def wait_for_writes(self):
         """Wait for pending writes. Also needed before a clock jump, which would time them out."""
         eventually(lambda: not any(map(_is_in_flight, unconfirmed._state.pending.copy())), 60)
-        wait_for_writes(self._nodes)
+        wait_for_writes(self._nodes, self._run_on_node)
+
+    def _run_on_node(self, node, *command):
+        return self._stores[list(self._nodes).index(node)].execute_command(*command)
 
     def _current_stores(self):
         self.wait_for_writes()

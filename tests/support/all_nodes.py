@@ -26,7 +26,7 @@ async def run_on_all_async(servers, *command):
     return [raw(server, *command) for server in servers]
 
 
-def wait_for_writes(servers):
+def wait_for_writes(servers, read=raw):
     """Wait until this process has no write pending for a token that one of the servers has.
 
     An engine reports that a write is pending, but not on which node. So this waits for an engine only if all
@@ -37,28 +37,28 @@ def wait_for_writes(servers):
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        for interval in _poll_intervals(servers):
+        for interval in _poll_intervals(servers, read):
             time.sleep(interval)
 
 
-def _poll_intervals(servers):
+def _poll_intervals(servers, read=raw):
     addresses = {Node.from_url(server.url).address for server in servers}
     writers = [
         engine
         for engine in engines()
         if engine.in_use and len(engine.nodes) > 1 and {node.address for node in engine.nodes} <= addresses
     ]
-    tokens = {token for server in servers for token in _tokens(server)} if writers else ()
+    tokens = {token for server in servers for token in _tokens(server, read)} if writers else ()
     deadline = time.monotonic() + WRITE_TIMEOUT
     for engine in writers:
         while any(map(engine.pending, tokens)) and not engine.unavailable() and time.monotonic() < deadline:
             yield 0.002
 
 
-def _tokens(server):
-    for key in raw(server, "KEYS", "*"):
-        kind = raw(server, "TYPE", key)
+def _tokens(server, read):
+    for key in read(server, "KEYS", "*"):
+        kind = read(server, "TYPE", key)
         if kind == b"hash":
-            yield from raw(server, "HGETALL", key)
+            yield from read(server, "HGETALL", key)
         elif kind == b"string":
-            yield from filter(None, [raw(server, "GET", key)])
+            yield from filter(None, [read(server, "GET", key)])
