@@ -2,7 +2,6 @@
 inside Django's ``atomic``, and with ``wake=False``.
 """
 
-import subprocess
 import sys
 from unittest import mock
 
@@ -13,6 +12,7 @@ import redbolt
 from redbolt._base.log import warn_once
 from redbolt.compat import install
 from redbolt.compat.redis_py._waiting import WaitingAcquire
+from tests.support import forked
 from tests.support.clients import SLACK
 from tests.support.docs import ROOT
 
@@ -112,7 +112,9 @@ def test_string_for_the_wake_option_raises_type_error_and_installs_nothing():
 @both_libraries
 def test_waiter_polls_and_warns_only_inside_django_atomic(valkey, mode, library, forced_engine):
     command = [sys.executable, "-c", DJANGO_PROGRAM, valkey.url, mode, library]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK)
+    done = forked.run(
+        command, preload=forked.DJANGO, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK
+    )
 
     assert done.returncode == 0, done.stderr
     marker, warning = done.stderr.splitlines()

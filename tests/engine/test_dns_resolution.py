@@ -81,11 +81,14 @@ def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def run_scenario(resolver: Path, tmp_path: Path, engine_kind: str) -> RunScenario:
     """Run a scenario of `tests.support.programs.host_names`."""
     path = str(tmp_path / "ports")
-    environment = {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}", "SEVERAL_PORTS": path}
+    variables: dict[str, Any] = {
+        "server_variables": {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}"},
+        "environment": {"SEVERAL_PORTS": path},
+    }
 
     def call(scenario: str, **arguments: Any) -> Any:
         with program(
-            "host_names", scenario, environment=environment, path=path, engine_kind=engine_kind, **arguments
+            "host_names", scenario, path=path, engine_kind=engine_kind, **variables, **arguments
         ) as process:
             return json.loads(finish(process) or "null")
 

@@ -15,6 +15,7 @@ import pytest
 import redbolt
 from redbolt import LockLost
 from redbolt.local import LocalNode, LocalNodes
+from tests.support import forked
 from tests.support.clients import SLACK, eventually, raw
 
 RECORD_KEY = "redbolt_once:{report}"
@@ -243,7 +244,7 @@ def test_another_host_runs_the_job_if_the_first_is_killed(engine_kind: str, valk
         """
     runs = RunCounter(valkey)
     job = redbolt.once(valkey.url, "report", "24h", engine=engine_kind)(lambda: runs(None))
-    with subprocess.Popen([sys.executable, "-c", dedent(code)], stdout=subprocess.PIPE, text=True) as host:
+    with forked.Popen([sys.executable, "-c", dedent(code)], stdout=subprocess.PIPE, text=True) as host:
         assert host.stdout.readline() == "begun\n"
         time.sleep(0.7 * SLACK)
         assert job() is None

@@ -3,27 +3,32 @@
 import importlib
 import pkgutil
 import re
+from contextlib import closing
 
 import pytest
 
+from tests.support import forked
 from tests.support.docs import ROOT, Runner, blocks
 
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 API_ENTRY = re.compile(r"^::: (redbolt(?:\.[A-Za-z]\w*)+)$", re.MULTILINE)  # public names only
+USES_FRAMEWORK = re.compile(r"^(from|import) [\w.]*(django|fastapi|sqlalchemy|psycopg)", re.MULTILINE)
 PYTHON_BLOCKS = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
 
 
 @pytest.fixture(scope="module")
-def runner():
-    command = Runner()
-    yield command
-    command.close()
+def runners():
+    """A runner for most blocks, and one for those that use a web framework or a database."""
+    with closing(Runner()) as plain, closing(Runner(forked.WEB)) as with_frameworks:
+        yield plain, with_frameworks
 
 
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("block", PYTHON_BLOCKS, ids=str)
-def test_each_python_code_block_runs_standalone(block, runner, valkeys):
+def test_each_python_code_block_runs_standalone(block, runners, valkeys):
+    plain, with_frameworks = runners
+    runner = with_frameworks if USES_FRAMEWORK.search(block.code) else plain
     code, output = runner.run(block, [node.url for node in valkeys][:3])
     assert code == 0, output
 

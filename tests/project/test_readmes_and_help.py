@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import textwrap
+from contextlib import closing
 
 import pytest
 
@@ -79,20 +80,22 @@ def test_the_benchmark_names_only_the_package_that_is_missing():
     assert "Run `pip install redlock-py`" in result.stderr
 
 
+@pytest.fixture(scope="module")
+def runner():
+    with closing(Runner()) as started:
+        yield started
+
+
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("name", ["Lock", "RedLock"])
 @pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def test_the_help_of_a_lock_opens_with_an_example_that_runs(api, name, valkeys):
+def test_the_help_of_a_lock_opens_with_an_example_that_runs(api, name, valkeys, runner):
     _, _, text = inspect.getdoc(getattr(api, name)).partition("\n\n")
     example = textwrap.dedent(re.match(r"(?:    .*\n|\n)*", text)[0])
     assert f"{api.__name__}.{name}(" in example
 
-    runner = Runner()
-    try:
-        code, output = runner.run(Block(name, 0, "python", example), [node.url for node in valkeys][:3])
-    finally:
-        runner.close()
+    code, output = runner.run(Block(name, 0, "python", example), [node.url for node in valkeys][:3])
 
     assert code == 0, output
     assert f'print("{output.strip()}")' in example

@@ -1,7 +1,6 @@
 """Each web recipe and example reports success only for a committed sale, even if its lock fails."""
 
 import json
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,6 +15,7 @@ from werkzeug.test import Client
 
 import redbolt
 from tests.project.web_handlers import Shop
+from tests.support import forked
 from tests.support.clients import SLACK
 from tests.support.docs import ROOT, block_with
 
@@ -28,8 +28,8 @@ OTHERS = ["django_rate_limit", "idempotency_key_example", "locked_stream_example
 
 def run_scenario(handler, scenario, folder):
     command = [sys.executable, "-m", "tests.project.web_handlers", handler, scenario, folder]
-    result = subprocess.run(
-        command, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK, check=False
+    result = forked.run(
+        command, preload=forked.WEB, cwd=ROOT, capture_output=True, text=True, timeout=60 * SLACK, check=False
     )
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout.splitlines()[-1])

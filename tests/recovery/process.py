@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import forked
 from tests.support.timing_checks import TimingFailure
 
 ROOT = Path(__file__).parents[2]
@@ -18,6 +19,7 @@ REPORT_TIMEOUT = 90  # seconds; longer than any deadline of a call
 ENVIRONMENT = {
     "EVENTLET_NO_GREENDNS": "yes",  # eventlet's resolver would query DNS for the test's host name
     "PYTHONFAULTHANDLER": "1",
+    "PYTHONWARNINGS": "ignore",
     # Without cached bytecode, compiling would take most of these tests' CPU time.
     "PYTHONDONTWRITEBYTECODE": "",
     "PYTHONPYCACHEPREFIX": str(ROOT / "build" / "bytecode"),
@@ -72,8 +74,6 @@ class Process:
         self._socket, child_end = socket.socketpair()
         command = [
             python,
-            "-W",
-            "ignore",
             "-m",
             "tests.recovery.program",
             str(child_end.fileno()),
@@ -81,8 +81,10 @@ class Process:
         ]
         environment = {**os.environ, **ENVIRONMENT, **environment}
         with child_end, log.open("wb") as output:
-            self._child = subprocess.Popen(
+            self._child = forked.Popen(
                 command,
+                server_variables=ENVIRONMENT,
+                new_interpreter=arguments[0] in ("gevent", "eventlet"),
                 cwd=ROOT,
                 env=environment,
                 pass_fds=[child_end.fileno()],

@@ -1,10 +1,11 @@
 """The first lock of a process adds round trips only for connecting and authenticating."""
 
 import sys
-from subprocess import PIPE, Popen
+from subprocess import PIPE
 
 import pytest
 
+from tests.support import forked
 from tests.support.docs import ROOT
 
 from .servers import CountedServers
@@ -18,7 +19,7 @@ def test_first_lock_with_a_password_takes_the_documented_round_trips(engine_kind
     with CountedServers() as servers:
         url, *_ = servers.start("redis")
         command = [sys.executable, "-m", "tests.round_trips.first_lock", url, engine_kind, api, role]
-        with Popen(command, cwd=ROOT, stdin=PIPE, stdout=PIPE, text=True) as program:
+        with forked.Popen(command, cwd=ROOT, stdin=PIPE, stdout=PIPE, text=True) as program:
             pid = int(program.stdout.readline())
             with servers.network.counting(pid) as count:
                 print(file=program.stdin, flush=True)

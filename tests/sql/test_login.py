@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import pickle
-import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -15,6 +14,7 @@ import redbolt.asyncio.sql
 from redbolt import SetupError
 from redbolt.sql import Lock
 from tests.sql.helpers import TIMEOUT, engine_for, execute_on_connect, listen, lock_once
+from tests.support import forked
 from tests.support.databases import PgBouncer
 
 ON_POSTGRESQL = [("postgresql", driver) for driver in ("psycopg", "psycopg2", "psycopg_async", "asyncpg")]
@@ -208,7 +208,9 @@ def test_lock_uses_djangos_current_database_role_and_password(
         str(database.port),
         scenario,
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    done = forked.run(
+        command, preload=forked.DJANGO, capture_output=True, text=True, timeout=100, check=False
+    )
 
     assert done.stdout == "done\n", done.stderr
 

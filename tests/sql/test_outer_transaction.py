@@ -4,7 +4,6 @@ Until it ends, such a transaction *pins* the lock: it holds a row lock on the lo
 """
 
 import asyncio
-import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from redbolt._holders.callers import calling_thread
 from redbolt._sql.pinned_rows import pins_by_owner
 from redbolt.jobs import job_lock
 from redbolt.sql import Lock, MultiLock, ReentrantLock
+from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
 
@@ -240,6 +240,6 @@ unittest.main(argv=["sales"])
 
 def test_django_test_case_can_acquire_and_verify_a_lock_twice(database):
     command = [sys.executable, "-c", DJANGO_PROGRAM, database.kind, str(database.port)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = forked.run(command, preload=forked.DJANGO, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     assert "Ran 2 tests" in done.stderr

@@ -1,7 +1,6 @@
 """Idle connections are reused, but never make a call fail or block database maintenance."""
 
 import json
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,6 +12,7 @@ from redbolt.sql import Lock
 from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, SQL_ROW
 from tests.sql.helpers import TIMEOUT, engine_for, listen
 from tests.sql.idle_time import stay_idle
+from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.round_trips import Network
 from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
@@ -37,7 +37,9 @@ def lock_with_idle_connection(database):
 def check_round_trips(server):
     arguments = [server.kind, str(server.port), server.certificate.path]
     command = [sys.executable, "-m", "tests.sql.count_round_trips", *arguments]
-    counts = json.loads(subprocess.check_output(command, cwd=Path(__file__).parents[2], timeout=200))
+    counts = json.loads(
+        forked.check_output(command, preload=forked.WEB, cwd=Path(__file__).parents[2], timeout=200)
+    )
     assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 
 

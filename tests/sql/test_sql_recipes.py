@@ -1,7 +1,6 @@
 """The manual's recipes for PgBouncer and for test suites."""
 
 import json
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,6 +11,7 @@ from sqlalchemy.orm import Session
 import redbolt.sql
 from redbolt import LockLost
 from tests.sql.helpers import engine_for
+from tests.support import forked
 from tests.support.databases import PgBouncer
 from tests.support.docs import ROOT, block_with
 
@@ -40,7 +40,9 @@ def run_concurrent_buyers(database, alias, buyers):
             alias,
             str(buyers),
         ]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False)
+        done = forked.run(
+            command, preload=forked.DJANGO, cwd=ROOT, capture_output=True, text=True, timeout=200, check=False
+        )
     # The empty stderr also shows that no transaction warning was logged.
     assert (done.returncode, done.stderr) == (0, "")
     return json.loads(done.stdout)

@@ -15,6 +15,7 @@ from redbolt import LockError, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._base.clock import now_ns
 from redbolt._sql.postgresql.connection import Connection
 from redbolt.sql import Lock
+from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
 from tests.support.timing_checks import timing_check
@@ -116,7 +117,7 @@ def test_statement_is_cancelled_when_its_process_exits(database):
     )
     warm_up(database.url)
     with stall(database):
-        with subprocess.Popen([sys.executable, "-c", program, database.url], stdin=subprocess.PIPE):
+        with forked.Popen([sys.executable, "-c", program, database.url], stdin=subprocess.PIPE):
             eventually(lambda: database.admin("SELECT 1 FROM pg_locks WHERE NOT granted"), 30)
         eventually(lambda: not active_sessions(database), 10)
 

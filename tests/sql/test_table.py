@@ -4,7 +4,6 @@ import asyncio
 import json
 import logging
 import pickle
-import subprocess
 import sys
 from contextlib import closing
 from urllib.parse import quote
@@ -24,6 +23,7 @@ from redbolt._base.clock import now_ns
 from redbolt._cli.commands import cli
 from redbolt._sql import table
 from redbolt.sql import Lock, ReentrantLock
+from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.databases import PostgreSQL
 from tests.support.docs import blocks
@@ -164,7 +164,7 @@ def test_cli_accepts_a_schema(database, make_schema):
     assert command("who", "chair", node=f"{database.url}?schema={quote(UNUSUAL_SCHEMA)}").exit_code == 0
     run = ["run", "--node", database.url, "--schema", UNUSUAL_SCHEMA, "--no-wait", "chair", "true"]
     # `run` installs signal handlers, so it needs its own process.
-    assert subprocess.run([sys.executable, "-m", "redbolt", *run]).returncode == 75
+    assert forked.run([sys.executable, "-m", "redbolt", *run]).returncode == 75
     assert json.loads(command("ls", "--json", "--schema", UNUSUAL_SCHEMA).stdout)["name"] == "chair"
     assert command("unlock", "chair", "-y", "--schema", UNUSUAL_SCHEMA).exit_code == 0
     assert not lock.owned()

@@ -1,7 +1,6 @@
 """`verify` in the transactions of each library, and the settings that locks take from SQLAlchemy."""
 
 import asyncio
-import subprocess
 import sys
 from contextlib import closing, nullcontext
 from types import SimpleNamespace
@@ -18,6 +17,7 @@ import redbolt
 import redbolt.asyncio.sql
 from redbolt import LockError, LockLost, LockNotOwned
 from redbolt.sql import Lock, MultiLock
+from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
 
@@ -213,7 +213,9 @@ with redbolt.connect(connection).lock("stock") as lock:
 
 
 def test_lock_and_verify_accept_a_django_connection(database):
-    output = subprocess.check_output(
-        [sys.executable, "-c", DJANGO_PROGRAM, database.kind, str(database.port)], text=True
+    output = forked.check_output(
+        [sys.executable, "-c", DJANGO_PROGRAM, database.kind, str(database.port)],
+        preload=forked.DJANGO,
+        text=True,
     )
     assert output.startswith("ran\nverify() protects nothing")

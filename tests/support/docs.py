@@ -8,6 +8,7 @@ outside of functions. pytest runs a block that contains tests. If ``# -> text`` 
 
 import ast
 import asyncio
+import gc
 import json
 import os
 import re
@@ -16,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib import import_module
 from inspect import CO_COROUTINE
 from pathlib import Path
@@ -110,9 +112,11 @@ def _run_tests(code: str) -> None:
 
 
 class Runner:
-    """A process that imports redbolt once and forks for each block; the import is slower than most blocks."""
+    """A process that imports redbolt and ``preload`` once and forks for each block; the imports are slower
+    than most blocks.
+    """
 
-    def __init__(self) -> None:
+    def __init__(self, preload: Sequence[str] = ()) -> None:
         self._program = subprocess.Popen(
             [sys.executable, "-W", "error", "-m", "tests.support.docs"],
             cwd=ROOT,
@@ -120,6 +124,7 @@ class Runner:
             stdout=subprocess.PIPE,
             text=True,
         )
+        print("redis.asyncio redbolt.asyncio redbolt.local", *preload, file=self._program.stdin, flush=True)
 
     def run(self, block: Block, urls: Sequence[str]) -> tuple[int, str]:
         """Run a block.
@@ -141,8 +146,10 @@ def _main() -> None:
     if sys.argv[1:]:
         *block, urls = json.loads(sys.argv[1])
         return _run(Block(*block), urls)
-    for module in ("redis.asyncio", "redbolt.asyncio", "redbolt.local"):
-        import_module(module)
+    for module in sys.stdin.readline().split():
+        with suppress(ModuleNotFoundError):  # a block that needs it reports this
+            import_module(module)
+    gc.freeze()  # otherwise each child's collections would copy all inherited objects
     for line in sys.stdin:
         *block, urls = json.loads(line)
         with tempfile.TemporaryFile("w+") as output:

@@ -5,7 +5,10 @@ The caller keeps no descriptor or thread for a server, so a server can outlive a
 """
 
 import atexit
+import builtins
+import fcntl
 import gc
+import io
 import os
 import runpy
 import shutil
@@ -23,6 +26,7 @@ from types import ModuleType
 __all__ = ["ForkServer", "ForkedProcess"]
 
 TIMEOUT = 60  # seconds
+MAX_DESCRIPTORS = 64  # that a program inherits
 
 
 class ForkServer:
@@ -67,12 +71,25 @@ class ForkServer:
 
     def start(self, arguments, environment, stdin=None, stdout=None):
         """Run ``-c program ...`` or ``-m module ...``, with these descriptors as its standard streams."""
-        with socket.socket(socket.AF_UNIX) as client, Path(os.devnull).open("r+b") as null:
-            client.connect(str(self._address))
+        with Path(os.devnull).open("r+b") as null:
             streams = [null.fileno() if each is None else each for each in (stdin, stdout)]
-            socket.send_fds(client, [b"."], [*streams, 2])
+            descriptors = dict(enumerate([*streams, 2]))
+            return self.fork(arguments, environment, descriptors, line_buffered=True)
+
+    def fork(self, arguments, environment, descriptors, cwd=None, new_session=False, line_buffered=False):
+        """Run a program with the interpreter's ``arguments``.
+
+        Args:
+            descriptors: maps each of the program's descriptors to one of the caller's.
+            cwd: the program's folder. Without it, the program keeps the server's folder and search path.
+        """
+        with socket.socket(socket.AF_UNIX) as client:
+            client.connect(str(self._address))
+            socket.send_fds(client, [b"."], list(descriptors.values()))
             connection = Connection(client.detach())
-        connection.send((list(map(str, arguments)), environment))
+        connection.send(
+            (list(map(str, arguments)), dict(environment), list(descriptors), cwd, new_session, line_buffered)
+        )
         return ForkedProcess(connection)
 
 
@@ -82,7 +99,7 @@ class ForkedProcess:
     def __init__(self, connection):
         self._connection = connection
         self._exit_code = None
-        self._pid = self._receive()
+        self.pid = self._receive()
 
     def __enter__(self):
         return self
@@ -97,10 +114,14 @@ class ForkedProcess:
             self._connection.close()
         return self._exit_code
 
+    def has_ended(self, timeout=0):
+        """Wait at most ``timeout`` seconds for the program to end; None is no limit."""
+        return self._exit_code is not None or self._connection.poll(timeout)
+
     def kill(self):
-        if self._exit_code is None and not self._connection.poll():
+        if not self.has_ended():
             with suppress(ProcessLookupError):
-                os.kill(self._pid, signal.SIGKILL)
+                os.kill(self.pid, signal.SIGKILL)
         self.wait()
 
     def detach(self):
@@ -145,36 +166,72 @@ def _accept_and_fork(owner):
 
 
 def _fork_program(client):
-    """Fork again, and report the child's pid and exit code. Return only in the child, with its arguments."""
-    for number, descriptor in enumerate(socket.recv_fds(client, 1, 3)[1]):
-        os.dup2(descriptor, number)
-        os.close(descriptor)
+    """Fork again, and report the child's exit code. Return only in the child, with its arguments."""
+    received = socket.recv_fds(client, 1, MAX_DESCRIPTORS)[1]
+    os.dup2(2, 0)  # closes the listener
 
     with Connection(client.detach()) as connection:
-        arguments, environment = connection.recv()
+        arguments, environment, numbers, cwd, new_session, line_buffered = connection.recv()
         if pid := os.fork():
-            os.closerange(0, 3)
+            for descriptor in (0, 1, 2, *received):
+                os.close(descriptor)
             with suppress(OSError):  # the client has detached
-                connection.send(pid)
                 connection.send(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
             os._exit(0)
 
+        if new_session:
+            os.setsid()
+        connection.send(os.getpid())
+
+    _renumber(received, numbers)
     os.environ.clear()
     os.environ.update(environment)
-    # The inherited objects remember properties of the server's streams, such as being seekable.
-    sys.stdin = os.fdopen(0, closefd=False)
-    sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
+    _reopen_streams(line_buffered)
+    if cwd is not None:
+        os.chdir(cwd)
+        first = arguments[0]
+        sys.path[0] = {"-c": "", "-m": str(Path.cwd())}.get(first, str(Path(first).resolve().parent))
     return arguments
 
 
-def _run(option, program, *arguments):
-    sys.argv = [option, *arguments]
-    if option == "-m":
-        runpy.run_module(program, run_name="__main__", alter_sys=True)
+def _renumber(descriptors, numbers):
+    """Give each descriptor its number, which another of them may have at first."""
+    copies = [fcntl.fcntl(each, fcntl.F_DUPFD, max(numbers) + 1) for each in descriptors]
+    for each in descriptors:
+        os.close(each)
+    for copy, number in zip(copies, numbers, strict=True):
+        os.dup2(copy, number)
+        os.close(copy)
+
+
+def _reopen_streams(line_buffered):
+    """Replace the inherited objects, which remember properties of the server's streams."""
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        old = getattr(sys, name)
+        buffering = 0 if number and old.write_through else -1
+        binary = os.fdopen(number, "wb" if number else "rb", buffering, closefd=False)
+        new = io.TextIOWrapper(
+            binary, old.encoding, old.errors, "\n", line_buffered or name == "stderr", old.write_through
+        )
+        setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
+
+
+def _run(first, *arguments):
+    """Run a program in a new ``__main__``, whose globals live until the interpreter shuts down."""
+    sys.orig_argv = [sys.executable, first, *arguments]
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__builtins__ = builtins
+    if first == "-m":
+        sys.argv = [first, *arguments[1:]]
+        runpy._run_module_as_main(arguments[0])
+    elif first == "-c":
+        sys.argv = [first, *arguments[1:]]
+        exec(compile(arguments[0], "<string>", "exec"), vars(main))
     else:
-        assert option == "-c", option
-        main = sys.modules["__main__"] = ModuleType("__main__")
-        exec(compile(program, "<string>", "exec"), vars(main))
+        sys.argv = [first, *arguments]
+        main.__file__ = str(Path(first).absolute())
+        exec(compile(Path(first).read_bytes(), main.__file__, "exec"), vars(main))
 
 
 def _main(owner, path, *modules):

@@ -1,16 +1,19 @@
 """Runs the tests of django_cases.py on each database."""
 
 import os
-import subprocess
 import sys
 
 import pytest
+
+from tests.support import forked
 
 
 def check_cases(valkey, database_url):
     environment = {**os.environ, "SHOP_LOCKS": valkey.url, "SHOP_DATABASE": database_url}
     command = [sys.executable, "-m", "unittest", "tests.until_commit.django_cases"]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120)
+    done = forked.run(
+        command, preload=forked.DJANGO, env=environment, capture_output=True, text=True, timeout=120
+    )
     assert done.returncode == 0, done.stderr
     assert "Ran 0 tests" not in done.stderr
 
@@ -30,4 +33,4 @@ def test_lock_ends_with_the_transaction_on_a_server(valkey, database):
 @pytest.mark.gate
 def test_cacheops_still_invalidates_after_a_lost_lease(valkey, tmp_path):
     command = [sys.executable, "-m", "tests.until_commit.cached_shop", valkey.url, tmp_path / "shop"]
-    assert subprocess.check_output(command, text=True, timeout=120) == "20\n"
+    assert forked.check_output(command, preload=forked.DJANGO, text=True, timeout=120) == "20\n"

@@ -2,7 +2,6 @@
 
 import os
 import socket
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -10,6 +9,7 @@ from http.client import HTTPConnection
 
 import pytest
 
+from tests.support import forked
 from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.slow
@@ -27,8 +27,8 @@ def run_server(shop, valkey, database):
         else:
             commands = [f"uvicorn --fd {fd} --log-level critical --factory {SHOPS}:fastapi_app"] * 3
         for command in commands:
-            server = subprocess.Popen(
-                [sys.executable, "-m", *command.split()], env=environment, pass_fds=[fd]
+            server = forked.Popen(
+                [sys.executable, "-m", *command.split()], env=environment, pass_fds=[fd], preload=forked.WEB
             )
             stack.callback(stack.enter_context(server).terminate)
         yield listener.getsockname()[1]

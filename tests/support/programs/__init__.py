@@ -20,6 +20,13 @@ from tests.support.programs.failures import failure
 
 __all__ = ["expect", "finish", "main", "program", "send_line"]
 
+# Programs that depend on what an interpreter has imported or loaded, or that the test waits for as a child.
+_IN_NEW_INTERPRETER = {
+    "daemons", "exit_while_holding", "exit_while_renewing", "footprint", "hidden_openssl", "interpreters",
+    "many_processes", "pauses_and_clock_steps",
+}  # fmt: skip
+_GREENLETS = re.compile("greenlet|gevent|eventlet")  # they must patch before any import
+
 
 def main(scenarios: Mapping[str, Any]) -> None:
     """Run one scenario and write its result, if it has one, as JSON to standard output."""
@@ -36,6 +43,7 @@ def program(
     scenario: str,
     flags: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
+    server_variables: Mapping[str, str] | None = None,
     **arguments: Any,
 ) -> Iterator[subprocess.Popen[str]]:
     """Start a program. At the end of the block it is killed with all processes that it forked.
@@ -44,15 +52,21 @@ def program(
         name, scenario: the module and its function.
         flags: for the interpreter.
         environment: variables to add.
+        server_variables: variables to add that only a start reads, and that many programs share.
         arguments: of the scenario.
     """
-    with subprocess.Popen(
-        [sys.executable, *flags, "-m", f"tests.support.programs.{name}", json.dumps([scenario, arguments])],
+    from tests.support import forked  # not at the top: each program imports this module
+
+    call = json.dumps([scenario, arguments])
+    with forked.Popen(
+        [sys.executable, *flags, "-m", f"tests.support.programs.{name}", call],
+        new_interpreter=name in _IN_NEW_INTERPRETER or bool(_GREENLETS.search(name + call)),
+        server_variables=server_variables,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-        env={**os.environ, **(environment or {})},
+        env={**os.environ, **(server_variables or {}), **(environment or {})},
         start_new_session=True,  # in its own process group
     ) as process:
         try:
