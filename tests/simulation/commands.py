@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+from functools import cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -46,6 +47,11 @@ def _sum(value: bytes, amount: bytes) -> int:
         raise ErrorReply("ERR value is not an integer or out of range") from None
 
 
+@cache
+def _method_name(command: bytes) -> str:
+    return f"do_{command.decode().lower()}"
+
+
 class Commands:
     """Executes what a client has sent at ``sent_ns``. Each command is a method ``do_<name>``."""
 
@@ -53,11 +59,11 @@ class Commands:
         self.server, self.peer, self.sent_ns = server, peer, sent_ns
 
     def knows(self, name: bytes) -> bool:
-        return hasattr(self, f"do_{name.decode().lower()}")
+        return hasattr(self, _method_name(name))
 
     def __call__(self, name: bytes, *arguments: bytes) -> Any:
         try:
-            return getattr(self, f"do_{name.decode().lower()}")(*arguments)
+            return getattr(self, _method_name(name))(*arguments)
         except ErrorReply as failure:
             return failure
 

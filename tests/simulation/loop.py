@@ -7,6 +7,7 @@ import contextlib
 import gc
 import itertools
 import logging
+import os
 import random
 import selectors
 import sys
@@ -58,7 +59,7 @@ class _Selector(selectors._BaseSelectorImpl):
         world = self._world
         world.now += ITERATION_NS
         deadline = None if timeout is None else world.now + int(max(0.0, timeout) * 1e9)
-        while not (found := self._ready_keys()) and not self.ready_callbacks:
+        while not (found := self._ready_keys() if world.ready else []) and not self.ready_callbacks:
             when = world.next_ns()
             if when is None and deadline is None:
                 raise Violation("nothing will ever happen again, and somebody waits")
@@ -72,10 +73,8 @@ class _Selector(selectors._BaseSelectorImpl):
     def _ready_keys(self) -> list[tuple[selectors.SelectorKey, int]]:
         world = self._world
         found: list[tuple[selectors.SelectorKey, int]] = []
-        if not world.ready:
-            return found
         for fd in sorted(world.ready):
-            key = self.get_map().get(fd)
+            key = self._fd_to_key.get(fd)
             sock = world.sockets.get(fd)
             if key is None or sock is None:
                 world.ready.discard(fd)
@@ -249,6 +248,7 @@ def simulated_environment(world: World, seed: int) -> Iterator[Loop]:
         stack.enter_context(mock.patch.object(_clock, "_gettime_ns", world.clock))
         stack.enter_context(mock.patch.object(contended_fast_path, "time", loop.time))
         stack.enter_context(mock.patch.object(_process, "next_connect_ns", _unshared_connect_backoff))
+        stack.enter_context(mock.patch.object(_process, "_getpid", os.getpid().__int__))  # no system call
         stack.enter_context(mock.patch.object(pool.Pool, "_reset", begin_with_ordered_sets))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "wake", simulated_watchdog.wake))
         stack.enter_context(mock.patch.object(watchdog.WATCHDOG, "ident", threading.get_ident()))

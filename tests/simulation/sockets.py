@@ -5,8 +5,11 @@ from __future__ import annotations
 import errno
 import select
 import socket
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
+from operator import itemgetter
 from typing import Any
 
 from .world import MS, Server, World
@@ -95,7 +98,7 @@ class Socket:
         if self.is_lost:
             world.dropped += payload
         self._last_up = max(self._last_up, world.now + server.up_ns() + world.added_latency_ns[self.port])
-        world.at(self._last_up, lambda: self._transmit(lambda: server.arrive(self, payload, sent_ns)))
+        world.at(self._last_up, partial(self._transmit, partial(server.arrive, self, payload, sent_ns)))
         return len(data)
 
     def recv(self, size: int) -> bytes:
@@ -168,11 +171,12 @@ class Socket:
                 self._inbox.append(data)
                 self._mark_ready()
 
-        world.at(self._last_down, lambda: self._transmit(deliver))
+        world.at(self._last_down, partial(self._transmit, deliver))
 
     def was_read_before(self, offset: int, when_ns: int) -> bool:
         """Whether the client had read the reply that begins at this offset before that time."""
-        return any(total > offset and read_ns < when_ns for total, read_ns in self._reads)
+        first = bisect_right(self._reads, offset, key=itemgetter(0))
+        return first < len(self._reads) and self._reads[first][1] < when_ns
 
     def reset_by_server(self) -> None:
         """Reset the connection at once, before data that is still on its way to the client."""
@@ -209,10 +213,12 @@ class Socket:
 
     def _transmit(self, call: Callable[[], object]) -> None:
         assert self._server is not None
-        if self._stalled is None:
-            self._server.transmit(lambda: self.is_lost or call())
-        else:
+        if self._stalled is not None:
             self._stalled.append(call)
+        elif self._server.is_partitioned:
+            self._server.transmit(lambda: self.is_lost or call())
+        elif not self.is_lost:
+            call()
 
     # ---- polls ----
 

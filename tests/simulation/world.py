@@ -78,7 +78,7 @@ class World:
     def at(self, when: int, call: Callable[[], object]) -> None:
         """Schedule a call."""
         self._number += 1
-        heappush(self._events, (max(when, self.now), self._number, call))
+        heappush(self._events, (when if when > self.now else self.now, self._number, call))
 
     def next_ns(self) -> int | None:
         """The time of the next event; None if there is none."""
@@ -87,7 +87,8 @@ class World:
     def step(self) -> None:
         """Run the next event."""
         when, _, call = heappop(self._events)
-        self.now = max(self.now, when)
+        if when > self.now:
+            self.now = when
         self.count += 1
         call()
         self.on_event()
