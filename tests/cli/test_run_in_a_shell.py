@@ -105,6 +105,7 @@ def test_job_control_works_with_nested_runs(shell: Shell) -> None:
     assert "code 130" in shell.run("echo code $?")
 
 
+@pytest.mark.heavy
 def test_command_with_redirected_stdin_can_prompt_for_a_password(shell: Shell) -> None:
     """Reading /dev/tty must not stop the command forever while it holds the lock."""
     shell.type(f"echo data | {RUN} job -- sh -c 'cat; echo pass''word?; read x < /dev/tty; echo got $x'\n")
@@ -114,6 +115,7 @@ def test_command_with_redirected_stdin_can_prompt_for_a_password(shell: Shell) -
     shell.read_until(PROMPT)
 
 
+@pytest.mark.heavy
 def test_ctrl_z_stops_the_command_until_fg(shell: Shell, valkey: LocalNode) -> None:
     """The shell accepts input while the command is stopped."""
     shell.type(f"{RUN} job -- sh -c 'echo be''gun; read x; echo got $x; exit 3'\n")
@@ -151,6 +153,7 @@ def test_stopped_command_does_not_resume_after_its_lock_expired(
 
 
 @pytest.mark.parametrize("pipe", ["", " | cat"])
+@pytest.mark.heavy
 def test_ctrl_c_ends_the_script(shell: Shell, pipe: str) -> None:
     """The calling script must not continue with its next line."""
     shell.type(f'sh -c \'{RUN} job -- sh -c "read x; echo be"gun"; read x"{pipe}; echo went on\'\n\n')

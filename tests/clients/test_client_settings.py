@@ -158,6 +158,7 @@ SETTING_EFFECTS: dict[str, tuple[dict[str, Any], Callable[[Node], object], objec
 
 
 @pytest.mark.parametrize("setting", SETTING_EFFECTS)
+@pytest.mark.heavy
 def test_no_setting_of_a_client_is_ignored(client_class: Any, setting: str) -> None:
     given, read_effect, expected = SETTING_EFFECTS[setting]
     assert read_effect(Node.from_client(client_class(**given))) == expected

@@ -105,6 +105,7 @@ def test_a_locker_follows_each_key_to_its_slot(engine_kind: str, cluster: LocalC
 
 
 @on_loop
+@pytest.mark.heavy
 async def test_locker_token_can_be_resumed_by_a_lock_in_tasks(
     engine_kind: str, cluster: LocalCluster
 ) -> None:
@@ -612,6 +613,7 @@ def test_lock_survives_a_removed_server_and_a_missing_password_raises_setup_erro
 
 
 @pytest.mark.parametrize("base", [redis.RedisCluster, valkey.ValkeyCluster, redis.asyncio.RedisCluster])
+@pytest.mark.heavy
 def test_prefixing_cluster_client_warns_for_locks_and_raises_for_transactions(cluster, base, caplog):
     class Prefixing(base):
         tenant = "shop:"

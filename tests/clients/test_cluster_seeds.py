@@ -16,6 +16,7 @@ def cluster():
         redbolt.close()
 
 
+@pytest.mark.heavy
 def test_locks_share_a_cluster_after_the_clients_startup_nodes_change(engine_kind, cluster):
     with redis.RedisCluster(startup_nodes=[ClusterNode(node.host, node.port) for node in cluster]) as client:
         older = redbolt.Lock(client, "{42}:stock", engine=engine_kind)

@@ -53,6 +53,7 @@ def synced_replica(group: LocalSentinels) -> LocalNode:
     return eventually(replica_if_synced, 30)
 
 
+@pytest.mark.heavy
 def test_sentinel_url_and_client_lock_on_the_primary(engine_kind: str, group: LocalSentinels) -> None:
     with Lock(group.url, "name", engine=engine_kind) as lock:
         assert lock.owned()
@@ -465,6 +466,7 @@ def test_each_waiter_of_a_lock_with_replicas_gets_its_own_replicated_token(
         ({"replica_fsync": True}, "replica_fsync=True needs replicas="),
     ],
 )
+@pytest.mark.heavy
 def test_invalid_replica_options_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises((TypeError, ValueError), match=message):
         Lock("redis://example.org", "name", **options)

@@ -62,6 +62,7 @@ def check_lock_cycle(harness, client, sender, key="name", store=None):
 @pytest.mark.parametrize(
     "wrap", [ForwardingClient, lambda client: ForwardingClient(ForwardingClient(client))], ids=["one", "two"]
 )
+@pytest.mark.heavy
 def test_forwarding_wrapper_uses_the_engine(harness, valkey, engine_kind, wrap):
     check_lock_cycle(harness, wrap(harness.connect(valkey)), engine_kind, store=valkey)
 
@@ -135,6 +136,7 @@ def test_cluster_client_uses_the_engine(cluster, harness, engine_kind):
             assert harness.resolve(client.get(name)) == lock.local.token
 
 
+@pytest.mark.heavy
 def test_sentinel_client_uses_the_engine(sentinels, harness, engine_kind):
     found = harness.module.Sentinel([(node.host, node.port) for node in sentinels.sentinels])
     for each in found.sentinels:
@@ -174,6 +176,7 @@ def test_client_instrumented_by_sentry_uses_the_engine(harness, valkey, engine_k
 
 
 @pytest.mark.parametrize("prefix", ["", "shop:"])
+@pytest.mark.heavy
 def test_wrapped_execute_command_disables_the_engine_only_if_it_changes_keys(
     harness, valkey, engine_kind, monkeypatch, prefix
 ):
@@ -217,6 +220,7 @@ def test_fakeredis_client_sends_its_own_commands(harness):
 
 
 @pytest.mark.parametrize("has_spec", [False, True])
+@pytest.mark.heavy
 def test_mock_client_receives_the_lock_commands(harness, has_spec, monkeypatch):
     kind = mock.AsyncMock if harness.for_asyncio else mock.MagicMock
     client = mock.MagicMock(spec=harness.client_class) if has_spec else mock.MagicMock()
@@ -244,6 +248,7 @@ def test_stub_client_decides_the_result_of_acquire(harness):
 
 @pytest.mark.parametrize("when", ["before the lock is made", "after it"])
 @pytest.mark.parametrize("target", ["execute_command", "set", "class", "lambda", "pool", "connection"])
+@pytest.mark.heavy
 def test_a_patched_client_reaches_no_server(harness, valkey, target, when):
     client = harness.connect(valkey)
     early = harness.redbolt_lock(client, "name", 50)
@@ -278,6 +283,7 @@ def test_lock_can_be_acquired_again_after_its_key_is_deleted_or_flushed(harness,
         raw(valkey, *command)
 
 
+@pytest.mark.heavy
 def test_locks_accept_redis_py_keywords_and_expose_local_token(harness, valkey):
     client = harness.connect(valkey)
     for kind in (harness.lock_class(), (redbolt.asyncio if harness.for_asyncio else redbolt).Lock):

@@ -110,6 +110,7 @@ def test_forked_child_reclaims_the_connection_slot_of_a_parent_thread(harness, v
 @pytest.mark.every_case
 @pytest.mark.parametrize("api", ["threads", "tasks"])
 @pytest.mark.parametrize("first", ["acquire", "reacquire", "owned", "release"])
+@pytest.mark.heavy
 def test_lock_falls_back_to_the_client_if_the_server_is_at_maxclients(harness, valkey, first):
     client = harness.connect(valkey, max_connections=5)
     harness.resolve(client.ping())

@@ -30,6 +30,7 @@ def is_listening(count=1):
 @pytest.mark.parametrize(
     "end", [("DEL", "name"), ("PEXPIRE", "name", 20), ("FLUSHALL",)], ids=lambda end: end[0]
 )
+@pytest.mark.heavy
 def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, background, end):
     raw(valkey, "SET", "name", "taken")
     lock = harness.redbolt_lock(harness.connect(valkey), "name", 50, sleep=LONG_SLEEP, thread_local=False)
@@ -41,6 +42,7 @@ def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, bac
     lock.release()
 
 
+@pytest.mark.heavy
 def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):  # noqa: F811
     other = Harness("threads", "compat")
     holder = other.library_lock(cluster_client(other, cluster), "busy", 50)

@@ -66,6 +66,7 @@ def test_exit_can_be_mocked(scenario):
 
 
 @rule(callers=["tasks"])
+@pytest.mark.heavy
 def test_aexit_can_be_mocked(scenario):
     block = context_manager(scenario, scenario.name)
 

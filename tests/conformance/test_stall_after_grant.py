@@ -8,6 +8,8 @@ import types
 from contextlib import suppress
 from itertools import count
 
+import pytest
+
 from redbolt import LockLost
 from redbolt._operations import acquire
 from redbolt._sessions.backend import PendingAcquire
@@ -118,6 +120,7 @@ def test_task_whose_loop_stalls_after_its_attempt_enters_with_a_valid_lease(scen
 
 
 @rule(applies_to=can_be_waited_for, callers=("tasks",))
+@pytest.mark.heavy
 def test_waiting_task_whose_loop_stalls_at_the_grant_enters_with_a_valid_lease(scenario, clock):
     block_the_loop_at_each_point(scenario, clock, has_to_wait=True)
 

@@ -131,6 +131,7 @@ def test_unsupported_tracking_is_tried_again_after_five_minutes(tracker_for: Tra
 BUSY_SCRIPT = "while redis.call('exists', KEYS[1]) == 1 do end"
 
 
+@pytest.mark.heavy
 def test_a_tracker_started_on_a_busy_server_is_notified_after_the_script_ends(
     tracker_for: TrackerFactory,
 ) -> None:

@@ -125,12 +125,14 @@ def test_threads_and_busy_event_loops_share_one_connection(url):
         assert not redbolt.Lock(url, "name").locked()
 
 
+@pytest.mark.heavy
 def test_stock_take_without_a_free_connection_fails_with_a_known_outcome(url):
     with client_limit(url), pytest.raises(redbolt.NodesUnavailable, match="max number of clients") as caught:
         redbolt.Stock(url).take({"ticket": 1})
     assert not isinstance(caught.value, redbolt.OutcomeUnknown)
 
 
+@pytest.mark.heavy
 def test_timeout_while_waiting_for_a_connection_names_the_client_limit(url, engine_of):
     engine = engine_of(url)
     send_request(engine, EXISTS)
@@ -146,6 +148,7 @@ def test_timeout_while_waiting_for_a_connection_names_the_client_limit(url, engi
         assert node_votes(held.result()) != [FAULT]
 
 
+@pytest.mark.heavy
 def test_new_connections_are_opened_after_maxclients_is_raised(url, engine_of, clock):
     engine = engine_of(url)
     send_request(engine, EXISTS)

@@ -112,6 +112,7 @@ def test_late_delete_is_found_while_another_thread_records_more(monkeypatch):
     [("interrupted", REQUEST), ("writes_to_undo", (None, REQUEST)), ("undos", ((0, (b"key", b"other")), 0))],
     ids=["interrupted", "writes_to_undo", "undos"],
 )
+@pytest.mark.heavy
 def test_watchdog_queues_can_be_searched_while_another_thread_appends(pool, name, item):
     change = fill_and_make_mutator(getattr(pool.maintenance, name), item)
     assert read_while_changing(change, lambda: pool.maintenance.has_queued_write(b"other")) == {True}
@@ -167,6 +168,7 @@ def test_sibling_connections_are_marked_for_a_health_check_during_a_concurrent_c
     assert all(each.needs_health_check for each in siblings)
 
 
+@pytest.mark.heavy
 def test_overdue_waiters_are_woken_while_others_join(engine_of, unused_node):
     class Waiter:
         was_woken = False

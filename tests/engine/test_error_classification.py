@@ -62,6 +62,7 @@ ERROR_MEANINGS = {
 
 
 @pytest.mark.parametrize("text", ERROR_MEANINGS)
+@pytest.mark.heavy
 def test_each_known_error_message_is_classified_correctly(text: bytes) -> None:
     assert classify_error(text) is ERROR_MEANINGS[text]
 

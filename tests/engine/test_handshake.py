@@ -167,6 +167,7 @@ def test_server_that_drops_every_handshake_gets_only_two_connections(engine_kind
         assert len(server.peers) == 2
 
 
+@pytest.mark.heavy
 def test_hello_is_tried_again_after_a_server_restart(engine_kind: str) -> None:
     """A server's capabilities are forgotten when another server may have replaced it."""
     with LocalNodes(config=("--rename-command", "HELLO", "")) as nodes:

@@ -103,6 +103,7 @@ def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
     assert raw(valkey, "EXISTS", "name") == (lost != "acquire")
 
 
+@pytest.mark.heavy
 def test_release_on_a_lost_connection_is_resent_after_closing_its_event_loop(engine_kind, middlebox, valkey):
     async def main():
         lock = redbolt.asyncio.Lock(middlebox.url, "name", 60, engine=engine_kind, confirm_release=False)

@@ -166,6 +166,7 @@ def test_error_quotes_the_servers_refusal_if_there_is_no_connection(engine_kind,
         redbolt.Lock(refusing_proxy.url, "name", engine=engine_kind).acquire(blocking=False)
 
 
+@pytest.mark.heavy
 def test_process_closes_its_spare_connections_after_hitting_maxclients(engine_of, valkey, admin):
     engine = engine_of(valkey.url)
     send_request(engine, EXISTS)

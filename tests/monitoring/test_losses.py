@@ -166,6 +166,7 @@ def test_lock_losses_skips_redis_py_lines_outside_site_packages(
 
 
 @pytest.mark.parametrize("caught", [(), (Exception,)], ids=["raises", "catches"])
+@pytest.mark.heavy
 def test_lock_losses_fails_if_the_lock_cannot_be_removed(lock_losses, redbolt_node, caught):
     runs = []
 

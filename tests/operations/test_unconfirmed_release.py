@@ -53,6 +53,7 @@ def is_free(valkey, kind):
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("kind", LOCK_FACTORIES)
+@pytest.mark.heavy
 def test_unconfirmed_release_returns_before_reaching_the_server(actors, valkey, proxy, kind, caplog):
     lock, holder = make_lock(actors, proxy.url, kind), actors.new()
     assert holder.do(lock.acquire)

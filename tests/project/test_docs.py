@@ -44,6 +44,7 @@ def anchors(path):
 
 
 @pytest.mark.parametrize("page", PAGES)
+@pytest.mark.heavy
 def test_every_relative_link_has_an_existing_target(page):
     text = re.sub(r"^```.*?^```$", "", (ROOT / page).read_text(), flags=re.MULTILINE | re.DOTALL)
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
@@ -56,6 +57,7 @@ def test_every_relative_link_has_an_existing_target(page):
 
 
 @pytest.mark.parametrize("page", PAGES)
+@pytest.mark.heavy
 def test_a_link_to_the_api_reference_names_its_class_or_function(page):
     path = ROOT / page
     for text, file, anchor in re.findall(r"\[([^]]+)\]\(([./\w]*\bapi/[^)#]*)#?([^)]*)\)", path.read_text()):

@@ -101,6 +101,7 @@ def layer_of(name: str) -> int | None:
     return LAYERS.index(package) if package in LAYERS else None
 
 
+@pytest.mark.heavy
 def test_no_module_imports_from_a_higher_layer(graph) -> None:
     upward = [
         f"{name} imports {other}"
@@ -145,6 +146,7 @@ def test_every_package_is_listed_as_a_layer() -> None:
     assert {path.parent.name for path in SOURCES.glob("*/__init__.py")} == set(LAYERS)
 
 
+@pytest.mark.heavy
 def test_there_is_no_import_cycle(graph) -> None:
     try:
         graphlib.TopologicalSorter(graph).prepare()

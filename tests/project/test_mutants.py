@@ -13,6 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+@pytest.mark.heavy
 def test_text_replaced_by_a_mutant_occurs_exactly_once(mutant: Mutant) -> None:
     for change in (*mutant.native, *mutant.pure):
         text = (ROOT / change.file).read_text()

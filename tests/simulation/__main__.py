@@ -127,7 +127,7 @@ def main() -> int:
     # Each scenario begins with a garbage collection. Freezing lets that skip the imported modules.
     with ProcessPoolExecutor(options.processes, get_context("fork"), initializer=gc.freeze) as processes:
         run = partial(run_seed, events=options.events, mutant=options.mutant)
-        results = processes.map(run, seeds, chunksize=1 if options.mutant else 8)
+        results = processes.map(run, seeds, chunksize=1)
         for done, result in enumerate(results):
             if done and done % PROGRESS_EVERY == 0:
                 print(

@@ -271,6 +271,7 @@ def test_reserve_requires_an_id_and_a_valid_ttl(valkey):
     ids=str,
 )
 @pytest.mark.every_case
+@pytest.mark.heavy
 def test_key_with_foreign_data_raises_setup_error_and_changes_nothing(new_stock, valkey, command):
     raw(valkey, "MSET", "stock:chair", 5, "stock:lamp", 5)
     raw(valkey, "DEL", command[1])

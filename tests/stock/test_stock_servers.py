@@ -49,6 +49,7 @@ def run_all_calls(new_stock):
 
 
 @each_api
+@pytest.mark.heavy
 def test_write_raises_outcome_unknown_unless_a_replica_confirms(new_stock, servers, replica):  # noqa: F811
     raw(servers[0], "FLUSHALL")
     replicated, fail_fast = (

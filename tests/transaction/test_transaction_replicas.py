@@ -25,7 +25,7 @@ from tests.support.transactions import (
 @pytest.fixture(scope="module")
 def servers() -> Iterator[LocalNodes]:
     """A primary, and a replica that follows it."""
-    with LocalNodes(2) as nodes:
+    with LocalNodes(2, config=("--repl-diskless-sync-delay", "0")) as nodes:
         primary, replica = nodes
         raw(replica, "REPLICAOF", primary.host, primary.port)
         eventually(lambda: raw(replica, "INFO", "replication")["master_link_status"] == "up", 20)
@@ -57,6 +57,7 @@ def write(tx: Any, number: int) -> None:
 
 
 @in_thread_or_task
+@pytest.mark.heavy
 async def test_committed_data_is_on_the_replica_when_the_block_ends(
     data: GuardedData, replica: LocalNode
 ) -> None:

@@ -71,6 +71,7 @@ def call_concurrently(shop, method):
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("method", ["close", "invalidate", "rollback", "commit"])
+@pytest.mark.heavy
 def test_concurrent_session_call_during_the_commit_does_not_release_the_lock(shop, method):
     lease = shop.buy()
     do_commit = shop.sync_session.bind.dialect.do_commit

@@ -146,6 +146,7 @@ def breakages_of(release, path):
 
 
 @pytest.mark.parametrize(("release", "module"), recorded("modules"))
+@pytest.mark.heavy
 def test_every_released_name_can_still_be_imported(release, module):
     names, offered = RELEASES[release]["modules"][module], describe.names(module)
     found = {name: describe.find(f"{module}.{name}") for name in names}
@@ -170,6 +171,7 @@ def test_import_still_loads_the_same_submodules(release):
 
 
 @pytest.mark.parametrize(("release", "path"), recorded("things"))
+@pytest.mark.heavy
 def test_public_object_is_backward_compatible(release, path):
     assert_compatible(
         breakage for breakage in breakages_of(release, path) if not NEVER_DOCUMENTED.match(breakage)

@@ -372,6 +372,7 @@ def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, 
 
 
 @parametrize("renewal", RENEWALS)
+@pytest.mark.heavy
 def test_attempts_are_rate_limited_during_frequent_renewals(any_deployment: Deployment, renewal: str) -> None:
     """If the key changes but stays held, the waiter waits at least 2 ms before it asks again."""
     any_deployment.take()

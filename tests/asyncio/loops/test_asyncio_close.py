@@ -186,6 +186,7 @@ def test_close_retires_connections_after_the_loop_has_moved_to_another_thread(en
         eventually(lambda: connections(urls) <= before, NODE_TIMEOUT, "the connections are closed")
 
 
+@pytest.mark.heavy
 def test_loops_in_other_threads_keep_locking_through_repeated_closes(
     engine_kind: str, loop_kind: str, urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

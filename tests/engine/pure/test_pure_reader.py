@@ -111,6 +111,7 @@ def is_comparable(stream: bytes) -> bool:
 
 @pytest.mark.skipif(hiredis is None, reason="hiredis-py is not installed")
 @pytest.mark.parametrize("stream", [*filter(is_comparable, VALID_REPLIES), *INVALID_REPLIES], ids=repr)
+@pytest.mark.heavy
 def test_reader_agrees_with_hiredis_wherever_the_stream_is_split(stream: bytes) -> None:
     for data in (stream, b"+OK\r\n" + stream + b":1\r\n", stream + stream):
         expected = parse_chunks_with_hiredis([data])

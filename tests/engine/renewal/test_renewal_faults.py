@@ -324,6 +324,7 @@ def test_loss_is_reported_before_expiry_when_all_nodes_are_unreachable(
     assert (renewal.lost, renewal.renewed, renewal.failed) == (UNANSWERED, 0, failed)
 
 
+@pytest.mark.heavy
 def test_renewals_resume_after_a_network_outage(
     engine_of, proxies: list[FaultProxy], valkeys, clock: Clock
 ) -> None:

@@ -31,6 +31,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 @pytest.mark.parametrize("api", APIS)
 @pytest.mark.parametrize("lock_type", CHANNELS)
+@pytest.mark.heavy
 def test_release_is_published_on_redissons_sharded_channel(
     engine_kind: str, cluster: LocalCluster, lock_type: str, api: str
 ) -> None:

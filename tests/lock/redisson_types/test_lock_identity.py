@@ -192,6 +192,7 @@ def test_self_deadlock_is_detected_through_a_custom_connection_class(valkey):
             redbolt.Lock(client, "name").acquire()
 
 
+@pytest.mark.heavy
 def test_reentry_works_after_the_acquiring_client_is_garbage_collected(engine_kind, cluster):
     url = f"cluster://{cluster[0].host}:{cluster[0].port}"
     assert redbolt.ReentrantLock(f"{url}?client_name=gone", "kept", timeout=30, engine=engine_kind).acquire()

@@ -75,6 +75,7 @@ def test_permissions_table_lists_every_lock_type() -> None:
 @pytest.mark.every_case
 @pytest.mark.parametrize("waiting", WAITING_MODES.values(), ids=WAITING_MODES)
 @pytest.mark.parametrize("lock_type", SINGLE_NODE_TYPES)
+@pytest.mark.heavy
 def test_documented_permissions_are_sufficient(
     lock_type: str, engine_kind: str, waiting: str | None, node: LocalNode
 ) -> None:

@@ -140,6 +140,7 @@ def failing_attempts(make, url: str, seconds: float) -> Iterator[set[str]]:
     yield error_causes
 
 
+@pytest.mark.heavy
 def test_reconnects_are_rate_limited_while_server_stays_replica(make, endpoint: PrimaryEndpoint) -> None:
     raw(endpoint.old, "REPLICAOF", endpoint.new.host, endpoint.new.port)
     seconds = 0.8

@@ -88,6 +88,7 @@ def test_supported_options_cause_no_warning(
 
 
 @each_api
+@pytest.mark.heavy
 def test_manager_style_with_replicas_requires_replica_acknowledgement(actors: Actors) -> None:
     with LocalNodes(2) as (primary, replica):
         raw(primary, "CONFIG", "SET", "repl-diskless-sync-delay", 0)

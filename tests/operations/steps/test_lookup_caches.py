@@ -3,6 +3,8 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 import redbolt
 from redbolt._holders.callers import calling_thread
 
@@ -25,6 +27,7 @@ def test_threads_that_alternate_at_one_line_each_get_their_current_name(valkey):
     assert found == names
 
 
+@pytest.mark.heavy
 def test_a_thread_never_gets_the_caller_of_another_thread(valkey):
     steps = redbolt.Lock(valkey.url, "name")._lock_steps
 

@@ -91,6 +91,7 @@ USAGES = {
 
 
 @pytest.mark.parametrize("usage_name", USAGES)
+@pytest.mark.heavy
 def test_sync_usage_stays_within_its_python_call_budget(valkeys, usage_name, monkeypatch):
     # Reset this global flag, which an unconfirmed release in an earlier test may have set.
     monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)

@@ -399,6 +399,7 @@ def blocked_process(valkey, engine_kind):
             process.kill()
 
 
+@pytest.mark.heavy
 def test_waiter_frozen_during_a_pipelined_acquire_becomes_the_holder(blocked_process):
     process, front = blocked_process
     process.send_signal(signal.SIGSTOP)
@@ -415,6 +416,7 @@ def test_waiter_frozen_during_a_pipelined_acquire_becomes_the_holder(blocked_pro
     assert not front.client.exists(NAME)
 
 
+@pytest.mark.heavy
 def test_waiter_killed_during_a_pipelined_acquire_is_not_granted_the_lock(blocked_process):
     process, front = blocked_process
     process.kill()
