@@ -25,7 +25,11 @@ SEED = int(os.environ.get("HOLDER_SEED", "0"))
 NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write read MultiLock"
 TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]
 
-pytestmark = pytest.mark.timeout(300 + PROGRAMS)
+pytestmark = [
+    pytest.mark.timeout(300 + PROGRAMS),
+    # Hypothesis looks for the owner of its own generator with gc.get_referrers, which skips frozen objects.
+    pytest.mark.filterwarnings("ignore:It looks like `register_random`"),
+]
 
 
 @dataclass
