@@ -280,6 +280,8 @@ class KeyWatch:
         is_renewal = self._was_refused_after_change and now > node.changed_ns + _MIN_RENEWAL_INTERVAL_NS
         if key_shows_state and (is_renewal or self._queue.is_held_in_process()):
             node.next_query_ns = 0
+            if node.earliest_free_ns <= now:  # that report is older than the change
+                node.earliest_free_ns = NEVER
         else:
             node.has_changed = True
         node.changed_ns = now

@@ -140,6 +140,21 @@ def test_the_next_waiter_makes_no_attempt_while_its_process_holds_the_lock(conte
     contenders.assert_served_in_order(second, third)
 
 
+@pytest.mark.usefixtures("frequent_ttl_queries")
+def test_a_stale_reply_that_the_key_is_missing_causes_no_attempt_if_a_change_follows(contenders):
+    """An earlier waiter can leave both events unread on the connection that the next waiter then uses."""
+    contenders.lock_type = "ReentrantLock"
+    holder, waiter = waiting_process(contenders, 2)
+    queue = holder.lock._wait_queue
+    tries = queue.tries
+    assert_no_attempt_during_the_hold(contenders, queue, tries)
+
+    listener = queue.known_first.listener()
+    listener.events.extend([(key_watch.TTL_REPORTED, 0, 0, -2), (key_watch.KEY_CHANGED, 0, 0, 0)])
+    assert_no_attempt_during_the_hold(contenders, queue, tries)
+    contenders.assert_served_in_order(holder, waiter)
+
+
 def test_turn_is_longer_if_the_round_trip_time_is_high(contenders, clock):
     holder = queued_holder(contenders)
     ticket = holder.lock._wait_queue.ticket
