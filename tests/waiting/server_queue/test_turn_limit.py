@@ -151,6 +151,7 @@ def test_a_stale_reply_that_the_key_is_missing_causes_no_attempt_if_a_change_fol
 
     listener = queue.known_first.listener()
     listener.events.extend([(key_watch.TTL_REPORTED, 0, 0, -2), (key_watch.KEY_CHANGED, 0, 0, 0)])
+    listener.wake()
     assert_no_attempt_during_the_hold(contenders, queue, tries)
     contenders.assert_served_in_order(holder, waiter)
 
