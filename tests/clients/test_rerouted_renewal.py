@@ -6,6 +6,7 @@ import pytest
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._engine import Settings
+from redbolt._engine.contract import GONE
 from redbolt._engine.slot_renewal import SlotRenewal
 from redbolt._redis.commands import EXTEND
 from tests.support.clients import eventually
@@ -14,16 +15,18 @@ from tests.support.leases import acquire_and_renew
 
 @pytest.fixture
 def moving(engine_of, valkey):
-    """A `SlotRenewal`. ``moving.meanwhile`` runs just after its next renewal has been created."""
+    """A `SlotRenewal`. ``moving.meanwhile`` runs just after its next renewal has been created, and
+    ``moving.wrap`` can replace that renewal.
+    """
     engine = engine_of(valkey.url)
     lease = acquire_and_renew(engine)
     lease.renewal.stop()
-    state = SimpleNamespace(meanwhile=lambda: None)
+    state = SimpleNamespace(meanwhile=lambda: None, wrap=lambda renewal: renewal)
 
     def renew(*arguments):
         renewal = engine.renew(*arguments)
         state.meanwhile()
-        return renewal
+        return state.wrap(renewal)
 
     router = SimpleNamespace(inner=SimpleNamespace(renew=renew))
     settings = Settings(30_000, 1, 302_000_000, 10**9, renew=EXTEND)
@@ -54,3 +57,30 @@ def test_hold_limit_that_is_set_during_the_move_ends_the_renewal(moving, clock):
     clock(11)
     eventually(lambda: moving.renewal.renewed)
     assert moving.renewal.valid_until_ns <= limit_ns
+
+
+def test_loss_during_the_move_ends_the_new_renewal(moving):
+    before = moving.renewal._inner
+    moving.meanwhile = lambda: before.lose(GONE)
+    moving.renewal.reroute()
+    assert not moving.renewal.valid_until_ns
+    eventually(lambda: moving.renewal.lost)
+
+
+def test_renewal_continues_if_an_extension_ends_during_the_move(moving, clock):
+    class ResumedBeforePause:
+        def __init__(self, renewal):
+            self._renewal = renewal
+
+        def __getattr__(self, name):
+            return getattr(self._renewal, name)
+
+        def pause(self):
+            moving.renewal.resume()
+            self._renewal.pause()
+
+    moving.renewal.pause()
+    moving.wrap = ResumedBeforePause
+    moving.renewal.reroute()
+    clock(11)
+    eventually(lambda: moving.renewal.renewed)

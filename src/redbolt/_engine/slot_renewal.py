@@ -65,11 +65,20 @@ class SlotRenewal:
             self._inner.bound(self._until_ns)
         if self._max_validity_ns is not None:
             self._inner.note_unanswered(self._max_validity_ns)
-        if self._is_paused:
-            self._inner.pause()
+        self._copy_pause()
         before.stop()
         if self.is_stopped:  # another thread has called `stop` in the meantime
             self._inner.stop()
+
+    def _copy_pause(self) -> None:
+        """Pause the new renewal if the holder has paused this one. The holder may resume it at any point."""
+        is_paused = False
+        while is_paused != self._is_paused:
+            is_paused = not is_paused
+            if is_paused:
+                self._inner.pause()
+            else:
+                self._inner.resume()
 
     def has_new_failure(self) -> bool:
         """Return whether any renewal has failed since the last call."""
