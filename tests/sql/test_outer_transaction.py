@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import redbolt
 import redbolt.asyncio.sql
-from redbolt import LockError, LockLost, LockTimeout
+from redbolt import LockError, LockLost, LockTimeout, NodesUnavailable
 from redbolt._holders.callers import calling_thread
 from redbolt._sql.pinned_rows import pins_by_owner
 from redbolt.jobs import job_lock
@@ -243,3 +243,59 @@ def test_django_test_case_can_acquire_and_verify_a_lock_twice(database):
     done = forked.run(command, preload=forked.DJANGO, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
     assert "Ran 2 tests" in done.stderr
+
+
+def evict(database):
+    row = Lock(database.url, "chair")._session_backend
+    row.evict(*row.entries())
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.optional
+def test_evicted_holder_reacquires_through_its_open_transaction(database, connection):
+    """Only PostgreSQL lets a pinned row lose its token."""
+    lock = Lock(database.url, "chair", blocking_timeout=10)
+    assert lock.acquire()
+    lock.verify(connection)
+    fence = lock.fence
+    evict(database)
+    assert not lock.owned()
+    assert not can_contender_acquire(database)
+
+    assert lock.acquire()
+    assert lock.fence == fence
+    connection.commit()
+    assert not can_contender_acquire(database)
+    lock.release()
+    assert can_contender_acquire(database)
+
+
+def test_holder_evicted_after_its_commit_reacquires_with_a_new_fence(database, connection):
+    """The pin outlives its transaction, because the connection is in the next one."""
+    lock = Lock(database.url, "chair", blocking_timeout=10)
+    assert lock.acquire()
+    lock.verify(connection)
+    fence = lock.fence
+    connection.commit()
+    connection.cursor().execute("SELECT 1")
+    evict(database)
+    assert not lock.owned()
+
+    assert lock.acquire()
+    assert lock.fence > fence
+    lock.verify(connection)
+    lock.release()
+    connection.commit()
+    assert can_contender_acquire(database, wait=10)
+
+
+@pytest.mark.parametrize("database", ["mariadb"], indirect=True)
+@pytest.mark.optional
+@pytest.mark.slow
+def test_pinned_row_on_mysql_cannot_be_evicted(database, connection):
+    with Lock(database.url, "chair", 10) as lock:
+        lock.verify(connection)
+        with pytest.raises(NodesUnavailable, match="a transaction has locked its row"):
+            evict(database)
+        assert lock.owned()
+        connection.commit()
