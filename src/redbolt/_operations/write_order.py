@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import threading
 from copy import copy
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar, cast
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
@@ -43,6 +43,9 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+# What a writer passes to its followers: the result of its write, or the servers' failure.
+_SharedOutcome: TypeAlias = bool | Votes | NodesUnavailable | SetupError
+SharedT = TypeVar("SharedT", bound=bool | Votes)
 
 QUEUED_BEHIND: Final = "queued behind"
 """The engine's failure text for a request that is queued behind a write whose reply another thread reads."""
@@ -98,7 +101,7 @@ class Writer:
         self._first_in_line_since_ns = 0
         self._pending_request: object = None  # None once the write may have been sent
         self._followers: list[WakeEvent] = []
-        self._outcome: Any = None
+        self._outcome: _SharedOutcome | None = None
         self.is_nested = False
 
     @property
@@ -131,7 +134,7 @@ class Writer:
             elif check_ns := self._skip_stuck(ahead, until_ns):
                 yield Wait(self._wake_event, check_ns)
 
-    def follow(self, sender: Sender, request: object) -> Operation[Any]:
+    def follow(self, sender: Sender, request: object) -> Operation[_SharedOutcome | None]:
         """Return the outcome of a waiting writer with an equal ``request``. If there is no such writer,
         return None, and let later calls follow this one.
         """
@@ -154,7 +157,7 @@ class Writer:
                 return other
         return None
 
-    def lead(self, operation: Operation[T]) -> Operation[T]:
+    def lead(self, operation: Operation[SharedT]) -> Operation[SharedT]:
         """Run an operation, and keep its result or the servers' failure for the followers."""
         try:
             result = yield from operation
@@ -164,7 +167,7 @@ class Writer:
         self._share(result)
         return result
 
-    def _share(self, outcome: object) -> None:
+    def _share(self, outcome: _SharedOutcome) -> None:
         # A write that overlaps another may fail for that reason alone.
         if not self.is_nested and not self.is_skipped:
             self._outcome = outcome
@@ -276,16 +279,18 @@ def run_in_order(writer: Writer, operation: Operation[T]) -> Operation[T]:
         raise
 
 
-def run_shared(writer: Writer, sender: Sender, request: object, operation: Operation[T]) -> Operation[T]:
+def run_shared(
+    writer: Writer, sender: Sender, request: object, operation: Operation[SharedT]
+) -> Operation[SharedT]:
     """Like `run_in_order`, but take the outcome of a call with an equal ``request`` whose write has not been
     sent yet. ``request`` must cover the TTL, the servers and every setting that affects the outcome.
     """
-    outcome: T | None = yield from writer.follow(sender, request)
+    outcome = yield from writer.follow(sender, request)
     if outcome is None:
         return (yield from run_in_order(writer, writer.lead(operation)))
     if isinstance(outcome, Exception):
         raise copy(outcome)
-    return outcome
+    return cast("SharedT", outcome)  # equal requests have the same type of result
 
 
 def is_being_written(lease: Lease) -> bool:
