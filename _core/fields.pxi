@@ -9,19 +9,26 @@ from cython cimport auto_pickle
 
 @auto_pickle(False)  # `Lease.__getstate__` pickles these fields
 cdef class LeaseFields:
-    cdef public object key, value, token_exposed, fence, fence_agreed
+    # Flags, counters and clock readings have C types, which need no allocation or reference counting.
+    cdef public object key, value, fence
+    cdef public bint token_exposed, fence_agreed
     # Fields that describe the lease's holder.
-    cdef public object owner, generation, count, blocks, holds, in_transaction, _lock, _caller, _is_of_block, _offers
+    cdef public object owner, generation, holds, _lock, _caller, _offers
+    cdef public Py_ssize_t count, blocks
+    cdef public bint in_transaction, _is_of_block
     # Fields used to look up the lease within this process.
     cdef public object _engine, _table, _queue_key, _holder_key
     # State of an acquire in progress.
-    cdef public object _label, _votes, _previous, _previous_holds, _is_busy
-    # Fields that determine how long the lease is valid.
-    cdef public object acquired_ns, first_written, max_validity_ns, renewal, renewal_terms
-    cdef public object _length_ms, _started_ns, _valid_until_ns, _guards, _abandoned
+    cdef public object _label, _votes, _previous, _previous_holds
+    cdef public bint _is_busy
+    # Fields that determine how long the lease is valid. Extensions can add up to more than 64 bits.
+    cdef public object first_written, max_validity_ns, renewal, renewal_terms, _length_ms, _valid_until_ns, _guards
+    cdef public int64_t acquired_ns, _started_ns
+    cdef public bint _abandoned
     # Fields that track the release or loss of the lease.
-    cdef public object on_lost, receipt_key, release_unknown, _loss_code, _is_handed_off, _end_event, _awaited
-    cdef public object _awaits_retry
+    cdef public object on_lost, receipt_key, _end_event
+    cdef public int _loss_code
+    cdef public bint release_unknown, _is_handed_off, _awaited, _awaits_retry
 
     def _set_defaults(self):
         self.set_defaults()

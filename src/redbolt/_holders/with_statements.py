@@ -26,10 +26,10 @@ from redbolt.errors import LockError
 
 __all__ = [
     "WatchedExit",
-    "bound_exits",
     "can_detect_interrupted_exit",
     "end_block",
     "exit_of_statement",
+    "last_exit",
     "on_end_of_task",
     "on_exit_method_freed",
     "watch_block",
@@ -47,10 +47,17 @@ _FUNCTION_ATTRIBUTES: Final = (
     "__globals__",
 )
 
-bound_exits = original("_thread", "_local")()
-"""``last`` is a weak reference to the exit method that this thread bound most recently. No other greenlet can
-run between the binding and ``__enter__``.
-"""
+_bound_exits = original("_thread", "_local")()
+
+
+def last_exit() -> list[weakref.ref[Any] | None]:
+    """Return this thread's one-item list with a weak reference to the exit method that it bound most
+    recently. No other greenlet can run between the binding and ``__enter__``.
+
+    Native code keeps the list, and so reads and writes the item without a lookup.
+    """
+    last: list[weakref.ref[Any] | None] = vars(_bound_exits).setdefault("last", [None])
+    return last
 
 
 class WatchedExit:
@@ -76,7 +83,7 @@ class WatchedExit:
         bound = bind(self.__wrapped__, manager)
         frame = get_frame().f_back
         if frame is not None and is_in_with_instruction(frame):
-            bound_exits.last = weakref.ref(bound)
+            last_exit()[0] = weakref.ref(bound)
         return bound
 
     __get__ = _bind
@@ -92,7 +99,8 @@ def exit_of_statement(manager: object) -> MethodType | None:
     """Return the bound exit method of the ``with`` statement that is entering ``manager``. Return None if the
     caller is not a ``with`` statement.
     """
-    reference = vars(bound_exits).pop("last", None)
+    last = last_exit()
+    reference, last[0] = last[0], None
     bound: MethodType | None = None if reference is None else reference()
     return bound if bound is not None and bound.__self__ is manager else None
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from redbolt._base import process
@@ -47,7 +48,8 @@ class LockRegistry:
         queues: the waiter queues, by key and engine, because a hand-off works only within one engine.
         name: identifies the registry by its servers and the index of the lock type's acquire command.
         streaks: for each key, the number of acquisitions and the total hold time in nanoseconds since the
-            process last let other processes go first, and the time of the last release.
+            process last let other processes go first, and the time of the last release. The native steps
+            store an object that unpacks like a tuple of these.
         sweep_threshold: the number of leases above which `sweep` should be called to remove dead entries.
     """
 
@@ -58,7 +60,7 @@ class LockRegistry:
         # Expose the underlying dictionary, because a WeakValueDictionary lookup runs slow Python code.
         self.queues: dict[object, weakref.ref[Queue]] = self._queues.data  # type: ignore[attr-defined]
         self.sweep_threshold = _MIN_SWEEP_THRESHOLD
-        self.streaks: dict[bytes, tuple[int, int, int]] = {}
+        self.streaks: dict[bytes, Iterable[int]] = {}
 
     def queue_for(self, key: bytes, engine: Engine, queue_type: type[Queue]) -> Queue:
         """Return the queue for a key and engine, creating it if necessary."""
