@@ -242,15 +242,18 @@ class Stream:
                 await consumer.finish("is cancelled")
             await stream.aclose()
 
-    def left(self):
+    def seconds_left(self):
         ends = [lease.valid_until_ns for lease in self.leases]
-        return (min(end() if callable(end) else end for end in ends) - now_ns()) / 1e9
+        return [((end() if callable(end) else end) - now_ns()) / 1e9 for end in ends]
 
     async def let_a_renewal_pass(self):
+        """Wait until each lease is renewed or has its warning. A further jump of the clock would overtake the
+        request of a slower lease, while no time passes on the servers.
+        """
         await asyncio.to_thread(self.scenario.servers.wait_for_writes)
         self.clock(11)
         wake_sql_renewal()
-        await until(lambda: self.left() > 25 or self.caplog.records)
+        await until(lambda: sum(left <= 25 for left in self.seconds_left()) <= len(self.caplog.records))
 
     async def finish(self, stream):
         consumer = self.consumer(1)
@@ -275,7 +278,7 @@ class Stream:
                     await self.let_a_renewal_pass()
             await asyncio.to_thread(self.scenario.servers.wait_for_writes)
             self.clock(30)
-            assert self.left() <= 0, f"the dropped stream's lock is still renewed: {self}"
+            assert max(self.seconds_left()) <= 0, f"the dropped stream's lock is still renewed: {self}"
         else:  # a task that returns may have passed the stream on
             for _ in range(4):
                 await self.let_a_renewal_pass()
