@@ -2,6 +2,8 @@
 
 from contextlib import suppress
 
+import pytest
+
 from redbolt import LockLost
 from tests.conformance.cases import rule
 
@@ -27,3 +29,16 @@ def test_lost_is_true_only_after_a_loss(scenario, clock):
         assert not released
         with suppress(LockLost):
             holder.do(lock.release)
+
+
+@rule(applies_to=lambda lock_type: "Multi" not in lock_type.class_name, features={"extend", "re-entry"})
+def test_a_loss_that_an_extension_has_found_is_still_reported_after_the_release(scenario):
+    lock = scenario.reused_lock
+    with scenario.caller() as holder:
+        assert holder.do(lock.acquire)
+        scenario.servers.wait_for_writes()
+        scenario.servers.erase()
+        for call in (lambda: lock.extend(1), lock.release):
+            with pytest.raises(LockLost):
+                holder.do(call)
+        assert holder.do(lambda: (lock.held, bool(lock.lost))) == (False, True)
