@@ -12,7 +12,7 @@ from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
 from tests.support.actors import Actors, each_api, each_api_and_loop
-from tests.support.clients import HasAddress, eventually
+from tests.support.clients import LONG_NODE_TIMEOUT, HasAddress, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.requests import run_in_other_thread
 from tests.support.scripted_node import ScriptedNode
@@ -327,3 +327,18 @@ def test_with_block_raises_lock_lost_and_deletes_key_after_local_expiry(
         with lock_server.lock(timeout=5):
             clock(5)  # only the local clock moves: the key is still there, but the lease is over
     assert lock_server.locks() == []
+
+
+@pytest.mark.heavy
+def test_lost_leases_of_many_names_do_not_pile_up(engine_kind: str, valkey: LocalNode) -> None:
+    def lose_locks() -> int:
+        for number in range(300):
+            lock = ReentrantLock(valkey.url, f"{number}", engine=engine_kind, node_timeout=LONG_NODE_TIMEOUT)
+            with pytest.raises(LockLost), lock:
+                leases = lock.lease._caller.reentrant
+                raw(valkey, "DEL", lock.name)
+                assert not lock.owned()
+            assert lock.lost
+        return len(leases)
+
+    assert run_in_other_thread(lose_locks) < 150
