@@ -1,0 +1,68 @@
+"""Warns of a name template with a placeholder in another syntax, which is never filled in."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import lru_cache
+from inspect import Parameter
+from typing import Any, Final
+
+from redbolt._jobs.naming import LockName, call_signature
+
+__all__ = ["warn_of_mistyped_field"]
+
+_FIELD_OR_ESCAPE: Final = r"\{\{|\{(?P<root>\w+)[^{}]*\}"
+_FULL_WIDTH_BRACE: Final = "\uff5b"
+# The characters that open a placeholder in other template languages, and their full-width forms.
+_MARKERS: Final = f"{{#$%@<[({_FULL_WIDTH_BRACE}\uff03\uff04\uff08\uff1c\uff3b\u300a\u300c\u300e\u3010"
+_WORD: Final = rf"(?P<marker>[{re.escape(_MARKERS)}]?) ?(?P<word>\w+)(?P<attributes>(?:\.\w+)*)"
+_ID_NAME: Final = r"(?:^|_)id$|I[dD]$"
+
+
+def warn_of_mistyped_field(name: LockName, function: Callable[..., Any]) -> None:
+    """Warn if ``name`` seems to refer to an argument of ``function``, but not as ``{parameter}``."""
+    if not isinstance(name, (str, bytes)):
+        return
+    with suppress(ValueError):  # some built-in functions have no signature
+        parameters = call_signature(function).parameters.values()
+        named = tuple(each.name for each in parameters if each.name not in ("self", "cls"))
+        _warn(name, named, any(each.kind is Parameter.VAR_KEYWORD for each in parameters))
+
+
+@lru_cache(1024)
+def _warn(name: str | bytes, parameters: tuple[str, ...], takes_any_keyword: bool) -> None:
+    """Check a name only once, because Django's ``method_decorator`` decorates again for each call."""
+    template = name if isinstance(name, str) else name.decode(errors="replace").replace("{", "{{")
+    if field := _intended_field(template, parameters, takes_any_keyword):
+        logging.getLogger("redbolt").warning(
+            "the name %r does not fill in %s, so calls that differ in it share one lock, limit or result:"
+            " write {%s}, in a str and with single ASCII braces",
+            *(name, field, field),
+        )
+
+
+def _intended_field(template: str, parameters: tuple[str, ...], takes_any_keyword: bool) -> str | None:
+    """Return the field that the literal text of a template seems to stand for, or None."""
+    filled = {match["root"] for match in re.finditer(_FIELD_OR_ESCAPE, template)} - {None}
+    literal = re.sub(_FIELD_OR_ESCAPE, lambda match: ":" if match["root"] else "{", template)
+    unused = {_folded(parameter): parameter for parameter in parameters if parameter not in filled}
+
+    for marker, word, attributes in re.findall(_WORD, literal):
+        parameter = unused.get(_folded(word))
+        # A plain word may equal a parameter by chance, as in "migrate:db", so it counts only if it is an ID.
+        is_missing_id = not filled and re.search(_ID_NAME, word)
+        if parameter and (marker or is_missing_id):
+            return f"{parameter}{attributes}"
+        if marker and ((word == "self" and attributes) or (takes_any_keyword and is_missing_id)):
+            return f"{word}{attributes}"
+        if unused and (marker == _FULL_WIDTH_BRACE or marker + word in ("%s", "%d")):
+            return next(iter(unused.values()))
+    return None
+
+
+def _folded(identifier: str) -> str:
+    """Return the same text for ``order_id`` and ``orderId``."""
+    return identifier.replace("_", "").lower()

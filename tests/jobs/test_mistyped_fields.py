@@ -1,0 +1,100 @@
+"""A placeholder in another syntax gets a warning with the right spelling, and a correct name gets none."""
+
+import pytest
+
+import redbolt
+import redbolt.asyncio
+from redbolt._jobs import mistyped_fields
+
+MISTYPED = {
+    **dict.fromkeys(
+        (
+            "pay:\uff5border_id\uff5d",
+            "pay:\uff5b order_id \uff5d",
+            "pay:\uff5bnumber\uff5d",
+            "pay:\u3010order_id\u3011",
+            "pay:{{order_id}}",
+            "pay:{{ order_id }}",
+            "pay:#order_id",
+            "pay:#orderId",
+            "#order_id",
+            "pay:$order_id",
+            "pay:<order_id>",
+            "pay:[order_id]",
+            "pay:%(order_id)s",
+            "pay:%s",
+            "pay:order_id",
+            "pay:{user}:#order_id",
+            b"pay:{order_id}",
+        ),
+        "{order_id}",
+    ),
+    "pay:#user.id": "{user.id}",
+    "pay:#self.account": "{self.account}",
+}
+CORRECT = [
+    "pay:{order_id}",
+    "pay:#{order_id}",
+    "pay:{{{order_id}}}",
+    "order_id:{order_id}",
+    "user:{order_id}",
+    "pay:{user[order_id]}",
+    "{{user}}:{user.id}",
+    "{{shop}}:report",
+    "daily-report",
+    "migrate:db",
+    "backfill:customer_id",
+    "report#2",
+    "sale:50%discount",
+    b"daily-report",
+]
+
+
+def pay(order_id, user=None, db=None):
+    return order_id
+
+
+async def pay_async(order_id, user=None, db=None):
+    return order_id
+
+
+@pytest.fixture
+def warnings_for(valkey, caplog):
+    """Return the warnings of each decorator, applied twice, for threads and for tasks."""
+
+    def decorate(name):
+        for api, function in ((redbolt, pay), (redbolt.asyncio, pay_async)):
+            for decorator in (
+                redbolt.idempotent(valkey.url, name),
+                redbolt.locked(valkey.url, name),
+                redbolt.once(valkey.url, name, every="1h"),
+                api.RateLimiter(valkey.url, name, "5/s"),
+            ):
+                mistyped_fields._warn.cache_clear()
+                caplog.clear()
+                decorator(function)
+                decorator(function)
+                yield [text for text in caplog.messages if "under the same name" not in text]
+
+    return decorate
+
+
+def test_mistyped_placeholder_gets_one_warning_with_the_right_spelling(warnings_for):
+    for name, spelling in MISTYPED.items():
+        for warnings in warnings_for(name):
+            assert [f"write {spelling}," in text for text in warnings] == [True], name
+
+
+def test_correct_name_gets_no_warning(warnings_for):
+    for name in CORRECT:
+        assert not any(warnings_for(name)), name
+
+
+def test_mistyped_placeholder_for_an_undeclared_keyword_gets_a_warning(valkey, caplog):
+    redbolt.idempotent(valkey.url, "refund:#order_id")(lambda **fields: None)
+    assert "write {order_id}," in caplog.text
+
+
+def test_name_with_a_warning_keeps_its_stored_result(valkey):
+    assert redbolt.idempotent(valkey.url, "pay:#order_id")(pay)(1) == 1
+    assert redbolt.forget_result(valkey.url, "pay:#order_id")
