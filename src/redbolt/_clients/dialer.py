@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
+from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_prompt
 from redbolt._clients.tls_port import with_plaintext_detection
 from redbolt._clients.tls_settings import TlsSettings
 
@@ -120,8 +121,13 @@ class Dialer:
         arguments = dict(self.arguments)
         if address is not None:
             arguments["host"], arguments["port"] = address
-        connection = self.connection_class(**arguments)
-        return with_plaintext_detection(connection) if self.what == "TLS" else connection
+        if self.what != "TLS":
+            return self.connection_class(**arguments)
+        return with_plaintext_detection(self.connection_class(**without_passphrase_prompt(arguments)))
+
+    def tls_fault(self, error: BaseException) -> str:
+        """Return the text of a setup fault if unusable TLS settings explain a failed connect, or else ""."""
+        return tls_settings_fault(dict(self.arguments), error)
 
     def scrubbed(self, text: str) -> str:
         """Mask the values of string arguments with ``***`` in an error from the connection's constructor."""

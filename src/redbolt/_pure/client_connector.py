@@ -38,8 +38,6 @@ _SAFE_TO_SHOW_ERRORS = {"OSError", "RedisError", "ValkeyError"}
 # Errors that cannot be caused by HELLO, so retrying without HELLO would not help.
 _NON_HELLO_ERRORS = {"AuthenticationError", "TimeoutError", "MaxConnectionsError"}
 
-_UNREADABLE_FILE_ERRNOS = errno.ENOENT, errno.EACCES  # the errors for an unreadable certificate file
-
 _connectors: weakref.WeakSet[ClientConnector] = weakref.WeakSet()
 _inherited_sockets: list[socket.socket] = []
 
@@ -203,14 +201,14 @@ class ClientConnector:
         name, module = type(error).__name__, type(error).__module__.split(".")[0]
         if isinstance(error, (_UnusableConnectionError, LookupError)):
             return str(error)
+        if fault := self._dialer.tls_fault(error):
+            return fault
         if (
             module not in ("builtins", "redis", "socket", "ssl", "valkey")
             or not _class_names(error) & _SAFE_TO_SHOW_ERRORS
         ):
             return f"{name} was raised by {self._dialer.name} while connecting"
         text = " ".join(self._node.scrubbed(str(error)).split())
-        if self._dialer.what == "TLS" and any(strerror(code) in text for code in _UNREADABLE_FILE_ERRNOS):
-            return f"[SSL: SETTINGS] {text[:_MAX_MESSAGE_LENGTH]}"
         return f"{name}: {text[:_MAX_MESSAGE_LENGTH]}"
 
 
