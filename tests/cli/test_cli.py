@@ -228,8 +228,8 @@ def test_empty_lock_name_is_a_usage_error(run_cli, command: str) -> None:
         ("/run/valkey.sock", "it has to begin with redis://"),
         ("redis:/localhost", "it has to begin with redis://"),
         ("", "it has to begin with redis://"),
-        ("redis://one,two", "several servers need a --node each"),
-        ("one:7001,two:7001", "several servers need a --node each"),
+        ("redis://one,two", "on the command line, a --node each"),
+        ("one:7001,two:7001", "on the command line, a --node each"),
     ],
 )
 def test_malformed_node_url_is_a_usage_error(

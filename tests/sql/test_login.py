@@ -270,3 +270,14 @@ def test_no_failed_login_shows_the_password(database, caplog):
         shown = f"{full_error_text(caught.value)} {lock!r} {vars(lock)} {caplog.text}"
         assert "hunter" not in shown
         assert "🔑" not in shown
+
+
+@pytest.mark.gate
+def test_error_omits_a_user_name_with_a_password_after_a_mistyped_colon(database):
+    for typed in ";", "%3A", "\uff1b":
+        with pytest.raises(SetupError, match="password") as caught:
+            Lock(database.url_of(f"shop{typed}tulip"), "name").acquire()
+        assert "tulip" not in full_error_text(caught.value)
+
+    with pytest.raises(SetupError, match="no;body"):
+        Lock(database.url_of("no;body:tulip"), "name").acquire()

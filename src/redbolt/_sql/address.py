@@ -11,10 +11,12 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from redbolt._clients.client_types import is_database
+from redbolt._clients.url_typos import parse_or_explain
 from redbolt._sql import django_connector, sqlalchemy_connector
 from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, ConnectInterface
 from redbolt._sql.dialect import Connection, Connector, Settings
 from redbolt._sql.framework_protocols import AlchemyEngine, DjangoConnection, is_django
+from redbolt.errors import SetupError
 
 __all__ = ["Address", "occupies_pooled_connection", "read_address"]
 
@@ -67,7 +69,20 @@ class Address(NamedTuple):
 
     def connect(self) -> Connection:
         """Open an unpooled connection. This call blocks."""
-        return self.dialect.Connection(self.settings, self.connector)
+        try:
+            return self.dialect.Connection(self.settings, self.connector)
+        except SetupError as error:
+            # After a mistyped colon, the password is part of the user name, which the server quotes.
+            user = str(self.settings.get("user") or "")
+            if (
+                self.settings.get("password")
+                or not re.search(r"[^\w.@-]", user)
+                or user[:16] not in str(error)
+            ):
+                raise
+        raise SetupError(
+            "the server refuses the user, who has no password; if the URL has one, write user:password@host"
+        )
 
 
 @lru_cache
@@ -118,6 +133,10 @@ def _display_name_and_table_id(kind: str, settings: Mapping[str, Any], schema: s
 
 @lru_cache(64)
 def _from_url(url: str, schema: str | None) -> Address:
+    return parse_or_explain(partial(_parse_url, schema=schema), url)
+
+
+def _parse_url(url: str, schema: str | None) -> Address:
     if not is_database(url):
         raise ValueError(f"a database URL must have the form {_EXAMPLE_URLS}")
     url = url.strip()
@@ -132,6 +151,9 @@ def _from_url(url: str, schema: str | None) -> Address:
 
     kind = "postgresql" if url[0] in "pP" else "mysql"
     settings = _dialect(kind).read_url(url)
+    if "\uff1a" in settings.get("host", "") + settings.get("user", ""):
+        raise ValueError(f"a database URL must have the form {_EXAMPLE_URLS}")
+
     key = f"{kind} {settings} {schema!r}"
     return Address(kind, settings, *_display_name_and_table_id(kind, settings, schema), key, schema=schema)
 

@@ -13,6 +13,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pymysql
 from pymysql.constants import CLIENT, ER
 
+from redbolt._clients.url_typos import options_may_be_secret
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
 from redbolt._sql.dialect import Connector, Settings
@@ -71,7 +72,7 @@ def read_url(url: str) -> Settings:
     try:
         return _read_options({"port": port, **named, **options})
     except ValueError as error:
-        if "no option" not in str(error) or not re.search("@|passw(or)?d=", parts.query):
+        if "no option" not in str(error) or not options_may_be_secret(url):
             raise
     # Do not name the option, since it may be part of a password.
     raise ValueError(f"PyMySQL does not know one of the options; {PERCENT_ENCODING_HINT}")

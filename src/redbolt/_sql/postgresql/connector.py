@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import psycopg
 
+from redbolt._clients.url_typos import options_may_be_secret
 from redbolt._sessions.backend import Unavailable
 from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
 from redbolt._sql.dialect import Connector, Settings
@@ -51,7 +52,7 @@ def _describe_url_error(url: str, message: str) -> str:
     option = re.search(r'query parameter: "(\w+)"', message)
     if option is None:
         return "encode special characters in UTF-8, and % as %25"
-    if re.search("@|password=", url.partition("?")[2]):  # the option may be a part of a password
+    if options_may_be_secret(url):
         return f"libpq does not know one of its options; {PERCENT_ENCODING_HINT}"
     return f"libpq has no option {option[1]!r}"
 

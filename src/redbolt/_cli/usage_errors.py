@@ -1,0 +1,51 @@
+"""Keeps passwords out of click's usage errors, which quote an argument that they cannot place."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import click
+
+from redbolt._cli.parameters import Url
+from redbolt._clients.url_typos import fold_to_ascii
+
+__all__ = ["MaskingGroup"]
+
+_ARGUMENTS_META_KEY = "redbolt.arguments"
+
+
+class MaskingGroup(click.Group):
+    """Masks a misplaced URL in usage errors, as after a forgotten ``--node`` or a space in the URL."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[_ARGUMENTS_META_KEY] = arguments = tuple(args)
+        with _masking(arguments):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        with _masking(ctx.meta[_ARGUMENTS_META_KEY]):
+            return super().invoke(ctx)
+
+
+@contextmanager
+def _masking(arguments: Sequence[str]) -> Iterator[None]:
+    try:
+        yield
+    except click.UsageError as error:
+        if isinstance(getattr(getattr(error, "param", None), "type", None), Url):
+            raise  # the message has no part of the URL, but may have an example that looks like it
+        message = error.format_message()
+        # click quotes the name and the value of --name=value separately.
+        for text in (part for argument in arguments for part in (argument, *argument.split("=", 1))):
+            if _may_have_password(fold_to_ascii(text).lower()):
+                message = message.replace(text, "***").replace(repr(text), "***")
+        if message != error.format_message():
+            advice = "give a server's URL as one argument after the subcommand, as in --node 'URL'"
+            raise click.UsageError(f"{message} ({advice})", error.ctx) from None
+        raise
+
+
+def _may_have_password(text: str) -> bool:
+    return "@" in text[1:] or "password=" in text or ("/" in text and (":" in text or "passw" in text))
