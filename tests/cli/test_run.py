@@ -351,3 +351,12 @@ def test_a_restarted_job_waits_for_the_lease_of_the_killed_run(node: LocalNode) 
     for output in ("ran\n", ""):  # the second call finds the job done, and has nothing to wait for
         result = redbolt_run(*job, "--wait", "1h", "--", "echo", "ran")
         assert (result.returncode, result.stdout) == (0, output)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("schedule", [(), ("--every", "1h")], ids=["lock", "job"])
+def test_holder_is_shown_as_the_program_without_its_arguments(node: LocalNode, schedule) -> None:
+    with start_run("job", *schedule, "/bin/sh", "-c", "echo begun; cat", stdin=subprocess.PIPE) as run:
+        [held] = redbolt.admin.who(node.url, "job")
+        assert "(redbolt-run, sh)" in str(held)
+        run.communicate(timeout=TIMEOUT)

@@ -285,3 +285,17 @@ def test_set_exits_with_69_if_the_server_is_down(run_cli, valkey):
     result = run_cli("set", "chair", "1", "--yes")
     assert result.exit_code == 69
     assert "redbolt: cannot use" in result.output
+
+
+@pytest.mark.parametrize(
+    ("command", "number"),
+    [
+        *(("adjust", text) for text in ("-1,000", "-1.000", "-1 000", "-.5", "\u22123", "+1,000")),
+        ("set", "1,000"),
+    ],
+)
+def test_number_in_another_notation_is_refused_with_the_right_spelling(run_cli, stock, command, number):
+    result = run_cli(command, "chair", number, "--yes")
+    assert result.exit_code == 2
+    assert "without separators, such as 1000" in result.output
+    assert stock.available("chair") == 5

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import pickle
 from datetime import timedelta
@@ -266,3 +267,24 @@ def test_local_attribute_is_read_only_unless_a_subclass_assigns_its_own() -> Non
     assert CustomLock().local == "its own"
     with pytest.raises(AttributeError, match="hand_over"):
         Lock(URL, "name").local.token = b"token"
+
+
+@pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+def test_timeout_keyword_of_every_acquire_names_blocking_timeout(api) -> None:
+    for target in (
+        api.MultiLock(api.Lock(URL, "one"), api.Lock(URL, "two")),
+        api.PlainSemaphore(URL, "name"),
+        api.Semaphore(URL, "name", 2),
+        api.RateLimiter(URL, "name", "5/s"),
+    ):
+        with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
+            asyncio.run(target.acquire(timeout=1))
+
+
+@pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+def test_redlock_of_locks_as_in_redisson_names_what_works(api) -> None:
+    locks = [api.ReentrantLock(URL, name) for name in "abc"]
+    for lock_type in (api.RedLock, api.ReentrantRedLock):
+        for arguments in (locks, [locks], [locks, "name"]):
+            with pytest.raises(TypeError, match=r"RedLock\(\[url1, .* MultiLock\(lock1"):
+                lock_type(*arguments)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from redbolt._backends import Backend
 from redbolt._base.system import require_posix
+from redbolt._base.tokens import sanitize
 from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
@@ -86,6 +87,9 @@ def run(
     require_posix("`redbolt run`", "start the command from a function under @redbolt.locked")
     for number in _unignored_signals(signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _exit_on_signal)
+    # Leave out the command's arguments, which may be secret, and the line number.
+    lock._token_label = b":redbolt-run:%b:" % sanitize(os.path.basename(command[0]), 40)
+
     code, acquired = 0, False
     try:
         acquired = lock.acquire()
