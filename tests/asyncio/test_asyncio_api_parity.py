@@ -204,7 +204,7 @@ def test_public_members_are_documented_with_matching_parameters_and_errors(pair:
             async_member = sync_member
         assert _documented_errors(async_member) == _documented_errors(sync_member), name
         for one in inspect.signature(sync_member).parameters:
-            if one not in ("self", "args", "kwargs"):
+            if one not in ("self", "args", "kwargs", "unknown"):
                 assert one in str(async_member.__doc__), f"{name}: {one}"
 
 

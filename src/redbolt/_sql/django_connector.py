@@ -112,7 +112,8 @@ def is_in_pooled_transaction(alias: str) -> bool:
 
 
 def _is_configured(alias: str) -> bool:
-    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+    conf = sys.modules.get("django.conf")
+    if "django.db" not in sys.modules or conf is None or not conf.settings.configured:
         return False
     return alias in _connections().settings
 

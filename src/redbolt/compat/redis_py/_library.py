@@ -5,7 +5,6 @@ valkey-py is a fork of redis-py. Its locks differ in the error classes and in a 
 
 from __future__ import annotations
 
-import sys
 from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -45,7 +44,7 @@ REDIS = Library("redis", exceptions, exceptions.RedisError, _UNLOCKED_MESSAGE, F
 
 @cache
 def _valkey_library() -> Library:
-    valkey_exceptions = sys.modules["valkey.exceptions"]
+    valkey_exceptions = import_module("valkey.exceptions")
     return Library(
         "valkey",
         valkey_exceptions,
