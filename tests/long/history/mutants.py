@@ -141,20 +141,20 @@ def _patch_read_script(name: str, old: bytes, new: bytes) -> Iterator[AbstractCo
 def _ignored_receipt() -> Iterator[AbstractContextManager[object]]:
     """Mutant: a stock ignores receipts, so it executes each retry of a call again."""
     for command in (STOCK_ADD, STOCK_TAKE, STOCK_REFUND):
-        yield from _patch_stock_script(command, b"last == number", b"false")
+        yield from _patch_stock_script(command, b"last == sequence", b"false")
 
 
 STOCK_MUTANTS = {
     "ignored-receipt": _ignored_receipt,
     # Mutant: a reservation is confirmed although it has expired.
-    "late-confirm": partial(_patch_stock_script, STOCK_CONFIRM, b"order.ends <= order.now", b"false"),
+    "late-confirm": partial(_patch_stock_script, STOCK_CONFIRM, b"order.expiry <= order.now", b"false"),
     # Mutant: a customer's reservations do not count towards the limit.
     "unlimited-holds": partial(_patch_stock_script, STOCK_TAKE, b"- bought - held", b"- bought"),
     # Mutant: on the fast path, a sale with a known id is executed again.
     "fast-path-repeat": partial(_patch_stock_script, STOCK_TAKE, b", 'NX')", b")"),
     # Mutant: on the fast path, a sale without an id leaves no receipt for its retry.
     "fast-path-without-receipt": partial(
-        _patch_stock_script, STOCK_TAKE, b"number .. ' ' .. done", b"'1' .. ('0'):rep(14)"
+        _patch_stock_script, STOCK_TAKE, b"sequence .. ' ' .. done", b"'1' .. ('0'):rep(14)"
     ),
     "released-sale": partial(
         _patch_stock_script, STOCK_CANCEL, b"spares_sales and not is_reserved", b"spares_sales and false"

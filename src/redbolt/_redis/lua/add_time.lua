@@ -8,14 +8,14 @@
 if redis.call('get', KEYS[1]) ~= ARGV[1] then
   return 0
 end
-local left = redis.call('pttl', KEYS[1])
-if left < 0 then
+local ttl_ms = redis.call('pttl', KEYS[1])
+if ttl_ms < 0 then
   return 0
 end
 if ARGV[3] == '1' then
-  left = 0
+  ttl_ms = 0
 end
-if left + ARGV[2] > 0 or ARGV[4] == '1' then
-  redis.call('pexpire', KEYS[1], left + ARGV[2])
+if ttl_ms + ARGV[2] > 0 or ARGV[4] == '1' then
+  redis.call('pexpire', KEYS[1], ttl_ms + ARGV[2])
 end
 return 1

@@ -17,7 +17,7 @@ if not tonumber(redis.call('get', key) or 0) then
 end
 local free = redis.call('incrby', key, ARGV[2])
 -- Publish the number of free permits, which tells Redisson how many waiters to wake.
-if free > 0 then  -- Redisson wakes as many waiters
+if free > 0 then
   redis.pcall('publish', 'redisson_sc:' .. name, free)
 end
 return redis.status_reply(ARGV[1] == 'set' and '1' or tostring(free))

@@ -16,7 +16,7 @@ redis.call('del', 'redbolt_taken:' .. name .. ':' .. ARGV[1])
 if redis.call('exists', key) == 1 then
   local free = redis.call('incrby', key, count)
   -- Publish the number of free permits, which tells Redisson how many waiters to wake.
-  if free > 0 then  -- Redisson wakes as many waiters
+  if free > 0 then
     redis.pcall('publish', 'redisson_sc:' .. name, free)
   end
 end

@@ -16,7 +16,7 @@ local count = redis.call('get', key) or '0'
 if ARGV[1] == 'down' and (tonumber(count) or 0) > 0 then
   redis.call('decr', key)
   -- Read the count back as a string, because Lua would round a large number when formatting it.
-  count = redis.call('get', key)  -- a number of Lua has no more than 14 digits as text
+  count = redis.call('get', key)
   if count == '0' then
     redis.call('del', key)
     redis.pcall('publish', channel, 0)

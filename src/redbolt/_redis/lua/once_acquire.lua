@@ -12,9 +12,9 @@
 -- Some proxies reject scripts that store a key name in a variable, which once_release.lua must do. Do the
 -- same here, so that the error occurs before the job runs, not after it.
 local record = KEYS[2]
-local free = tonumber(string.match(redis.call('get', record) or '', '^%d+'))
+local earliest_start = tonumber(string.match(redis.call('get', record) or '', '^%d+'))
 -- If the next run is more than ARGV[2] away, the server's clock was set back, so ignore the record.
-if free and (tonumber(ARGV[4]) or now) < free and free - now <= tonumber(ARGV[2]) then
+if earliest_start and (tonumber(ARGV[4]) or now) < earliest_start and earliest_start - now <= tonumber(ARGV[2]) then
   return 0
 end
 return redis.call('set', KEYS[1], ARGV[1], 'nx', 'px', ARGV[3]) and 1 or 0

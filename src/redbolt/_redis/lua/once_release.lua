@@ -23,42 +23,44 @@ local held = has_lock and redis.call('get', KEYS[1])
 if held and held ~= ARGV[1] then
   return 0
 end
-local every, least, early, began = tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[5]), now - ARGV[4]
-local last, due = string.match(redis.call('get', record) or '', '^(%d+) (%d+)$')
-last, due = tonumber(last) or 0, tonumber(due) or 0
-if last - now > math.max(every, least) then -- the clock of the server was set back
-  last, due = 0, 0
+local every, min_interval, early_tolerance, started =
+  tonumber(ARGV[2]), tonumber(ARGV[3]), tonumber(ARGV[5]), now - ARGV[4]
+local stored_earliest_start, due = string.match(redis.call('get', record) or '', '^(%d+) (%d+)$')
+stored_earliest_start, due = tonumber(stored_earliest_start) or 0, tonumber(due) or 0
+-- Ignore a record that lies too far ahead, because the server's clock was set back.
+if stored_earliest_start - now > math.max(every, min_interval) then
+  stored_earliest_start, due = 0, 0
 end
-local free = math.max(began + least, last)
+local earliest_start = math.max(started + min_interval, stored_earliest_start)
 if held then
   redis.call('del', KEYS[1])
 end
-local outcome, due_before = tonumber(ARGV[6]), due
+local outcome, previous_due = tonumber(ARGV[6]), due
 if outcome > 1 then
   due = math.max(due, outcome)
-  free = math.max(free, outcome - early)
+  earliest_start = math.max(earliest_start, outcome - early_tolerance)
 elseif outcome == 1 then
-  if held or not has_lock or due <= began + early then
+  if held or not has_lock or due <= started + early_tolerance then
     -- Schedule the next run one period after this run's scheduled time, so that delays do not accumulate. If
     -- this run started far from its scheduled time, count the period from its actual start instead.
-    if due > began + early or due + every <= began + 2 * early then
-      due = began
+    if due > started + early_tolerance or due + every <= started + 2 * early_tolerance then
+      due = started
     end
     due = due + every
-    free = math.max(free, began + math.floor(every / 3))
+    earliest_start = math.max(earliest_start, started + math.floor(every / 3))
   end
-  free = math.max(free, due - early)
+  earliest_start = math.max(earliest_start, due - early_tolerance)
 end
-local ttl = math.max(free, due + every) - now
+local ttl = math.max(earliest_start, due + every) - now
 -- Record a cron run even if the next run is already due. A slow caller may still be about to start the run
 -- that has just finished, and only the record stops it.
-if free > now or (outcome > 1 and ttl > 0) then
-  redis.call('set', record, string.format('%.0f %.0f', free, due), 'px', ttl)
+if earliest_start > now or (outcome > 1 and ttl > 0) then
+  redis.call('set', record, string.format('%.0f %.0f', earliest_start, due), 'px', ttl)
   -- Store the run's start time for `redbolt who`, in a separate key because earlier versions cannot parse a
   -- longer record. This write is optional. Its key is not declared in KEYS, so an ACL user without access to
   -- it can still run jobs. The EXISTS call skips the write if a cluster is migrating these keys.
-  if outcome > 0 and due ~= due_before and tonumber(redis.pcall('exists', record, record .. ':last')) then
-    redis.pcall('set', record .. ':last', string.format('%.0f %.0f', due, began), 'px', ttl)
+  if outcome > 0 and due ~= previous_due and tonumber(redis.pcall('exists', record, record .. ':last')) then
+    redis.pcall('set', record .. ':last', string.format('%.0f %.0f', due, started), 'px', ttl)
   end
 end
 return held and 1 or 0

@@ -14,7 +14,7 @@ if not tonumber(free) then
   return redis.status_reply('no number')
 end
 -- If no permit is free and none is held, the server has evicted the set of held permits. Count all as free.
-if redis.call('zcard', name .. ':timeout') == 0 and tonumber(free) < 1 then  -- the holders were evicted
+if redis.call('zcard', name .. ':timeout') == 0 and tonumber(free) < 1 then
   free = ARGV[2]
 end
 free = free + redis.call('zcount', name .. ':timeout', 0, now)
@@ -27,7 +27,7 @@ elseif ARGV[1] ~= '' then
   free = ARGV[1] - redis.call('zcard', name .. ':timeout')
   redis.call('incrby', KEYS[1], free - (redis.call('get', KEYS[1]) or 0))
   -- Publish the number of free permits, which tells Redisson how many waiters to wake.
-  if free > 0 then  -- Redisson wakes as many waiters
+  if free > 0 then
     redis.pcall('publish', 'redisson_sc:' .. name, free)
   end
 end

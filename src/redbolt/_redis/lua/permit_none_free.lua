@@ -7,11 +7,11 @@
 -- Fails with TRYAGAIN if a slot migration may have separated the keys; see same_server.lua.
 -- include same_server.lua
 if is_apart('', ':timeout') then return MOVING end
-local kind = redis.call('type', KEYS[1]).ok
-if kind == 'none' then
+local key_type = redis.call('type', KEYS[1]).ok
+if key_type == 'none' then
   return 0
 end
-local free = kind == 'string' and tonumber(redis.call('get', KEYS[1]))
+local free = key_type == 'string' and tonumber(redis.call('get', KEYS[1]))
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 if free and redis.call('zcard', name .. ':timeout') == 0 then
   return 0

@@ -9,17 +9,17 @@
 if is_apart('', ':timeout') then return MOVING end
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)
-local ends = redis.call('zscore', name .. ':timeout', id)
-if not ends then
+local expiry = redis.call('zscore', name .. ':timeout', id)
+if not expiry then
   return 0
 end
 redis.call('zrem', name .. ':timeout', id)
 -- If the counter is missing, leave it missing: the next acquire recreates it with the correct value.
-if redis.call('exists', KEYS[1]) == 1 then  -- else the next acquire restarts the count
+if redis.call('exists', KEYS[1]) == 1 then
   local free = redis.call('incr', KEYS[1])
   -- Publish the number of free permits, which tells Redisson how many waiters to wake.
-  if free > 0 then  -- Redisson wakes as many waiters
+  if free > 0 then
     redis.pcall('publish', 'redisson_sc:' .. name, free)
   end
 end
-return tonumber(ends) > now and 1 or 0
+return tonumber(expiry) > now and 1 or 0

@@ -7,16 +7,16 @@
 -- ARGV[3]  the channel on which to wake the waiters, if ARGV[2] is negative
 -- reply    1 on success; 0 if the permit is no longer held
 local id = string.gsub(ARGV[1], '%x%x', function(digits) return string.char(tonumber(digits, 16)) end)
-local ends = redis.call('zscore', KEYS[1], id)
-if not ends or tonumber(ends) <= now then
+local expiry = redis.call('zscore', KEYS[1], id)
+if not expiry or tonumber(expiry) <= now then
   return 0
 end
-local length = tonumber(ARGV[2])
+local ttl_ms = tonumber(ARGV[2])
 -- This ZREM deletes nothing, but an out-of-memory server accepts ZADD only after the script's first write.
-redis.call('zrem', KEYS[1], '')  -- a server that is out of memory refuses ZADD as a first write
-if length > 0 then
-  redis.call('zadd', KEYS[1], now + length, id)
-elseif length < 0 then
+redis.call('zrem', KEYS[1], '')
+if ttl_ms > 0 then
+  redis.call('zadd', KEYS[1], now + ttl_ms, id)
+elseif ttl_ms < 0 then
   redis.call('zadd', KEYS[1], 0, id)
   redis.pcall('publish', ARGV[3], 1)
 end

@@ -11,13 +11,13 @@ local key, owner = KEYS[1], ARGV[1]
 -- include reader_groups.lua
 if is_moving then return MOVING end
 local group = string.sub(ARGV[2], 2)
-local kind = redis.call('type', key).ok
-local mode = kind == 'hash' and redis.call('hget', key, 'mode')
+local key_type = redis.call('type', key).ok
+local mode = key_type == 'hash' and redis.call('hget', key, 'mode')
 local refused
 if mode == 'write' then
   refused = redis.call('hexists', key, string.match(owner, '^(.*):') .. ':write') == 0
 else
-  refused = kind ~= 'none' and mode ~= 'read'
+  refused = key_type ~= 'none' and mode ~= 'read'
     or redis.call('exists', 'redbolt_writer_waits:' .. name) == 1 and redis.call('hexists', admitted, group) == 0
 end
 if refused then

@@ -12,13 +12,13 @@ if redis.call('hdel', key, owner) == 0 then
   redis.pcall('hdel', admitted, owner)
   return 0
 end
-local left = left_of(owner, 1)
+local ttl_ms = reader_ttl_ms(owner, 1)
 redis.pcall('del', name .. ':' .. owner .. ':rwlock_timeout:1')
 if redis.call('hlen', key) > 1 then
   -- Keep the lock's TTL if a writer holds the lock, or if another reader's lease is over 100 ms longer. The
   -- margin is needed up to Redis 7.0, where the clock advances during a script, so two TTLs that were set
   -- together may differ.
-  if left and left + 100 < redis.call('pttl', key) or redis.call('hget', key, 'mode') == 'write' then
+  if ttl_ms and ttl_ms + 100 < redis.call('pttl', key) or redis.call('hget', key, 'mode') == 'write' then
     return 1
   end
   -- With many readers, scan the hash at most once every 250 ms instead of on every release.
@@ -33,15 +33,15 @@ if redis.call('hlen', key) > 1 then
   for i = 1, #fields, 2 do
     local lease = fields[i] == 'mode' and 0 or -2
     for hold = 1, tonumber(fields[i + 1]) or 0 do
-      local life = left_of(fields[i], hold)
-      if not life then
+      local hold_ttl_ms = reader_ttl_ms(fields[i], hold)
+      if not hold_ttl_ms then
         return 1
       end
-      lease = math.max(lease, life)
+      lease = math.max(lease, hold_ttl_ms)
     end
     if lease == -2 then
       -- All timeout keys of this reader have expired, so remove the reader.
-      redis.call('hdel', key, fields[i])  -- its owner is gone
+      redis.call('hdel', key, fields[i])
     end
     longest = math.max(longest, lease)
   end

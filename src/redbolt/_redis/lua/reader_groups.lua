@@ -10,7 +10,7 @@ local function admit(group)
 end
 -- Return the TTL in milliseconds of a reader's timeout key; `hold` numbers the reader's nested acquires.
 -- Return nil if a slot migration may have moved that key to another server.
-local function left_of(reader, hold)
-  local left = (is_moving and redis.pcall or redis.call)('pttl', name .. ':' .. reader .. ':rwlock_timeout:' .. hold)
-  return type(left) == 'number' and (left ~= -2 or not is_moving) and left or nil
+local function reader_ttl_ms(reader, hold)
+  local ttl_ms = (is_moving and redis.pcall or redis.call)('pttl', name .. ':' .. reader .. ':rwlock_timeout:' .. hold)
+  return type(ttl_ms) == 'number' and (ttl_ms ~= -2 or not is_moving) and ttl_ms or nil
 end

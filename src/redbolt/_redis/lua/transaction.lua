@@ -25,17 +25,17 @@
 -- Redis 5 and 6 need replicate_commands() before a script can write after calling PTTL.
 local _ = redis.replicate_commands and redis.replicate_commands()
 local try, call, pcall, locks = pcall, redis.call, redis.pcall, tonumber(ARGV[2])
-local function fault(reply)
+local function error_of(reply)
   return type(reply) == 'table' and reply.err
 end
 local receipt, signature = KEYS[locks + 1], ARGV[4] .. ' ' .. ARGV[1] .. ' '
 local earlier = pcall('get', receipt)
 -- The ACL user of a reentrant lock may lack permission for GET. Since Redis 7.0, SET with NX and GET can read
 -- the receipt instead.
-if fault(earlier) then
+if error_of(earlier) then
   earlier = pcall('set', receipt, '', 'NX', 'GET', 'PX', 20000)
 end
-local doubt = fault(earlier) and 'UNRECORDED ' or ''
+local reply_prefix = error_of(earlier) and 'UNRECORDED ' or ''
 if type(earlier) ~= 'string' then
   earlier = ''
 elseif string.sub(earlier, 1, #ARGV[4] + 1) == ARGV[4] .. ' ' then
@@ -52,14 +52,14 @@ for i = 1, locks do
   local held = ARGV[4 * i + 1] == '' and pcall('get', KEYS[i]) == token
     or ARGV[4 * i + 1] ~= '' and pcall('hexists', KEYS[i], token) == 1
   if not held then
-    return {ok = doubt .. 'LOST'}
+    return {ok = reply_prefix .. 'LOST'}
   end
 end
 -- Refuse the commit, and store the reason in the receipt key. The locks are still held, so without that
 -- record a delayed duplicate of this request could still commit.
 local function refuse(outcome)
   local reply = pcall('set', receipt, signature .. outcome, 'PX', math.max(20000, call('pttl', KEYS[1])))
-  return {ok = (fault(reply) and 'UNRECORDED ' or doubt) .. outcome}
+  return {ok = (error_of(reply) and 'UNRECORDED ' or reply_prefix) .. outcome}
 end
 local at, is_string = 4 + 4 * locks, {}
 for number, reader, digest, may_expire in string.gmatch(ARGV[3], '(%d+):(%a):(%x*)(%??)') do
@@ -81,16 +81,16 @@ for number, reader, digest, may_expire in string.gmatch(ARGV[3], '(%d+):(%a):(%x
 end
 -- Return a key's TTL as a command argument, or false if it has none. Lua numbers are exact only up to 2^53. A
 -- larger TTL is reduced slightly, because rounding it up could overflow the expiry time.
-local function life(key)
-  local left = call('pttl', key)
-  return left >= 0 and string.format('%.0f', left < 2 ^ 53 and math.max(left, 1) or left - 4096)
+local function ttl_of(key)
+  local ttl_ms = call('pttl', key)
+  return ttl_ms >= 0 and string.format('%.0f', ttl_ms < 2 ^ 53 and math.max(ttl_ms, 1) or ttl_ms - 4096)
 end
 -- Return the SET options that preserve a key's TTL. Redis 5 has no KEEPTTL, and is recognized by its lack of
 -- redis.setresp.
-local function kept(key)
+local function keep_ttl_options(key)
   if redis.setresp then
     return 'KEEPTTL'
-  elseif life(key) then
-    return 'PX', life(key)
+  elseif ttl_of(key) then
+    return 'PX', ttl_of(key)
   end
 end

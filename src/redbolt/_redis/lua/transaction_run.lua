@@ -50,12 +50,12 @@ end
 -- Set a hash field and restore its TTL, which HSET clears. acl_check_cmd raises an error if the server does
 -- not know the command.
 local function assign_field(key, field, value)
-  local is_known, may = try(redis.acl_check_cmd, 'hpexpireat', key, 1, 'FIELDS', 1, field)
-  may = is_known and may and redis.acl_check_cmd('hpexpiretime', key, 'FIELDS', 1, field)
-  local ends = may and pcall('hpexpiretime', key, 'FIELDS', 1, field)[1] or -1
+  local is_known, is_allowed = try(redis.acl_check_cmd, 'hpexpireat', key, 1, 'FIELDS', 1, field)
+  is_allowed = is_known and is_allowed and redis.acl_check_cmd('hpexpiretime', key, 'FIELDS', 1, field)
+  local expiry = is_allowed and pcall('hpexpiretime', key, 'FIELDS', 1, field)[1] or -1
   local reply = pcall('hset', key, field, value)
-  if ends > 0 and not fault(reply) then
-    pcall('hpexpireat', key, ends, 'FIELDS', 1, field)
+  if expiry > 0 and not error_of(reply) then
+    pcall('hpexpireat', key, expiry, 'FIELDS', 1, field)
   end
   return reply
 end
@@ -70,10 +70,10 @@ local function execute(command, key)
   elseif command[4] then
     return pcall('set', key, command[3], 'PX', command[4])
   end
-  return pcall('set', key, command[3], kept(key))
+  return pcall('set', key, command[3], keep_ttl_options(key))
 end
 
--- A rollback cannot undo a published message, or a COPY into another database.
+-- A published message, or a COPY into another database, cannot be undone.
 local function is_irreversible(command)
   local name = string.lower(command[1])
   return name == 'spublish' or name == 'copy' and #command > 4
@@ -86,9 +86,9 @@ while at <= #ARGV do
   commands[#commands + 1], at = command, at + #command + 1
   if command[1] == '=' or command[1] == '-' then
     local key = KEYS[tonumber(command[2])]
-    local kind = (command[1] == '-' or is_string[key]) and 'string' or call('type', key).ok
-    if kind ~= 'string' and kind ~= 'none' then
-      return refuse('FAILED ' .. #commands .. ' WRONGTYPE it holds a ' .. kind)
+    local key_type = (command[1] == '-' or is_string[key]) and 'string' or call('type', key).ok
+    if key_type ~= 'string' and key_type ~= 'none' then
+      return refuse('FAILED ' .. #commands .. ' WRONGTYPE it holds a ' .. key_type)
     end
     command[2], is_string[key] = key, true
   end
@@ -99,28 +99,28 @@ end
 -- Run SET and DEL on the receipt key, to check that the user may store the replies and release the locks.
 -- Redis checks its memory limit only until a script's first write. So if SET fails for lack of memory, DEL is
 -- skipped, and the transaction's own commands are still subject to that check.
-local problem = fault(pcall('set', receipt, earlier, 'PX', 20000)) or fault(pcall('del', receipt))
+local problem = error_of(pcall('set', receipt, earlier, 'PX', 20000)) or error_of(pcall('del', receipt))
 if problem and (at_risk > 0 or not string.find(problem, 'OOM')) then
   return redis.error_reply(problem)
 end
 
 -- include transaction_dry_run.lua
-local is_rehearsed, obstacle = types ~= '', nil
+local passed_dry_run, permission_error = types ~= '', nil
 for i = 1, #types do
   local outcome
-  outcome, obstacle = rehearse(KEYS[locks + 1 + i], TYPES[string.sub(types, i, i)])
+  outcome, permission_error = dry_run(KEYS[locks + 1 + i], TYPES[string.sub(types, i, i)])
   call('del', receipt)
   if outcome == false then
-    is_rehearsed = false
+    passed_dry_run = false
     break
   elseif outcome ~= true then
     return refuse(outcome)
   end
 end
 
--- Without a dry run, a command may fail after others have written. Save their keys with DUMP for a rollback.
+-- Without a dry run, a command may fail after others have written. Save their keys with DUMP for an undo.
 local saved, needs_trial = {}, false
-if at_risk > 0 and not is_rehearsed then
+if at_risk > 0 and not passed_dry_run then
   local is_too_late = false
   for _, command in ipairs(commands) do
     needs_trial = needs_trial or is_too_late and command[1] ~= '=' and command[1] ~= '-'
@@ -128,15 +128,15 @@ if at_risk > 0 and not is_rehearsed then
   end
   call('set', receipt, earlier, 'PX', 20000)
   local copy = pcall('dump', receipt)
-  problem = fault(copy) or fault(pcall('restore', receipt, 20000, copy, 'REPLACE'))
+  problem = error_of(copy) or error_of(pcall('restore', receipt, 20000, copy, 'REPLACE'))
   if problem then
-    return refuse('FAILED 0 ' .. (obstacle or 'these commands need DUMP and RESTORE: ' .. problem))
+    return refuse('FAILED 0 ' .. (permission_error or 'these commands need DUMP and RESTORE: ' .. problem))
   end
   for i = locks + 2, needs_trial and #KEYS or locks + 1 + at_risk do
-    saved[KEYS[i]] = {call('dump', KEYS[i]), life(KEYS[i]) or 0}
+    saved[KEYS[i]] = {call('dump', KEYS[i]), ttl_of(KEYS[i]) or 0}
   end
 end
-local function roll_back()
+local function undo_writes()
   for key, before in pairs(saved) do
     call('del', key)
     if before[1] then
@@ -146,19 +146,19 @@ local function roll_back()
 end
 
 -- Run the commands, and return the commit's FAILED reply if one fails. A dry run (`is_trial`) skips the
--- irreversible commands, and is always rolled back.
+-- irreversible commands, and is always undone.
 local replies = {}
 local function run(is_trial)
   for number, command in ipairs(commands) do
     local reply = not (is_trial and is_irreversible(command)) and execute(command, command[2])
-    if fault(reply) then
-      roll_back()
+    if error_of(reply) then
+      undo_writes()
       return 'FAILED ' .. number .. ' ' .. reply.err
     end
     replies[number] = exact(reply, unpack(command, 1, 3))
   end
   if is_trial then
-    roll_back()
+    undo_writes()
   end
 end
 local failure = needs_trial and run(true) or run(false)

@@ -15,7 +15,7 @@ if redis.call('hlen', key) > 1 then
   local longest, fields = 0, redis.call('hgetall', key)
   for i = 1, #fields, 2 do
     for hold = 1, tonumber(fields[i + 1]) or 0 do
-      longest = math.max(longest, left_of(fields[i], hold) or redis.call('pttl', key))
+      longest = math.max(longest, reader_ttl_ms(fields[i], hold) or redis.call('pttl', key))
     end
   end
   if longest > 0 then

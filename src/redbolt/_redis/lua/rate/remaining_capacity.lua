@@ -10,8 +10,8 @@ do
   if books then
     now, weight = now + wait, log[4]
   end
-  for index = 1, unpack_from('>d', plan, 9) do
-    local count, period = unpack_from('>dd', plan, 1 + 16 * index)
+  for index = 1, unpack_from('>d', demand, 9) do
+    local count, period = unpack_from('>dd', demand, 1 + 16 * index)
     local start = now - period
     -- Find the running total before the window, and the time of the first booking in the window.
     local before, first = sum, books and now
@@ -31,8 +31,8 @@ do
       first = first or latest
       while outside ~= inside + 1 do
         local rank = outside and math.floor((inside + outside) / 2) or 2 * inside
-        local word = format('%d', -rank)
-        local member = call('zrange', KEYS[1], word, word)[1]
+        local rank_text = format('%d', -rank)
+        local member = call('zrange', KEYS[1], rank_text, rank_text)[1]
         local at, up_to = start, before
         if member then
           at, up_to = unpack_from('>dd', member)
@@ -45,12 +45,12 @@ do
       end
     end
 
-    local left, leaves = count - (sum - before) - weight, first and first - start or 0
+    local left, until_reset = count - (sum - before) - weight, first and first - start or 0
     if left < 0 then
       left = 0
     end
-    if not limit or left < remaining or left == remaining and leaves > reset then
-      limit, remaining, reset = count, left, leaves
+    if not limit or left < remaining or left == remaining and until_reset > reset then
+      limit, remaining, reset = count, left, until_reset
     end
   end
 end

@@ -28,21 +28,21 @@ end
 
 local order = load_order(call, call.record)
 if not order then
-  reply = answer('DONE 0 unknown')
-  save_order(call, call.record, {state = 'cancelled', left = '', cart = '', customer = ''})
+  reply = store_reply('DONE 0 unknown')
+  save_order(call, call.record, {state = 'cancelled', details = '', cart = '', customer = ''})
   return reply
 elseif order.state == 'added' then
-  return answer(without_goods(order))
+  return store_reply(check_order(order))
 end
 
 local is_reserved = order.state == 'reserved'
-if without_goods(order) or (call.options.spares_sales and not is_reserved) then
-  return answer('DONE 0')
+if check_order(order) or (call.options.spares_sales and not is_reserved) then
+  return store_reply('DONE 0')
 end
 
 local goods = cjson.decode(order.cart)
 if not covers(call, goods) then
-  return answer('CART ' .. order.cart)
+  return store_reply('CART ' .. order.cart)
 end
 
 for _, line in ipairs(call.lines) do
@@ -50,10 +50,10 @@ for _, line in ipairs(call.lines) do
 end
 local refusal = load_counts(call) or select(2, plan_changes(call, 0, false))
 if refusal then
-  return answer(refusal)
+  return store_reply(refusal)
 end
 
-reply = answer('DONE 1')
+reply = store_reply('DONE 1')
 order.state = 'cancelled'
 save_order(call, call.record, order)
 if is_reserved then

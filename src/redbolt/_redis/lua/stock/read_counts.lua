@@ -18,7 +18,7 @@ for i, line in ipairs(call.lines) do
 
   local since, powers = state_of(call, article, redis.call('hget', call.states, article) or '0 0')
   count = count + expired(call, article, since, powers)
-  numbers[#numbers + 1] = string.format('%d', for_sale(call, article, count))
+  numbers[#numbers + 1] = string.format('%d', available(call, article, count))
   if call.options.with_reserved then
     numbers[#numbers + 1] = string.format('%d', reserved(call, '', article, since, powers))
   end

@@ -11,7 +11,7 @@ local call = read_call()
 local records, bytes = {}, 0
 for i, line in ipairs(call.lines) do
   local record = redis.call('get', line.key)
-  if record and parse_record(call, record).is_over then
+  if record and parse_record(call, record).is_expired then
     record = string.gsub(record, '^reserved', 'expired')
   end
   records[i] = record

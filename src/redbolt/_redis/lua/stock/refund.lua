@@ -47,14 +47,14 @@ end
 local order_key, order_id = KEYS[#KEYS], call.options.order
 local known = call.id ~= '' and load_order(call, call.record)
 if known then
-  local text = answer_to_repeat(call, known, 'refund', order_id)
-  return answer(string.find(text, '^DONE') and text or 'USED')
+  local text = reply_to_retry(call, known, 'refund', order_id)
+  return store_reply(string.find(text, '^DONE') and text or 'USED')
 end
 
 local order = load_order(call, order_key)
-local refusal = without_goods(order) or order.state == 'reserved' and 'RESERVED'
+local refusal = check_order(order) or order.state == 'reserved' and 'RESERVED'
 if refusal then
-  return answer(refusal)
+  return store_reply(refusal)
 end
 
 local sold = cjson.decode(order.cart)
@@ -67,13 +67,13 @@ for i, line in ipairs(call.lines) do
   line.change = line.quantity
 end
 
-local left
+local counts
 refusal = is_too_much and 'UNSOLD ' .. table.concat(rests, ' ') or load_counts(call)
 if not refusal then
-  left, refusal = plan_changes(call, #call.lines, false)
+  counts, refusal = plan_changes(call, #call.lines, false)
 end
 if refusal then
-  return answer(refusal)
+  return store_reply(refusal)
 end
 
 local rest = without_part(order.cart, part)
@@ -82,15 +82,16 @@ if rest == '{}' then
 else
   note_first_call(order)
   order.cart = rest
-  order.left = string.gsub(order.left, ' refunded=1', '') .. ' refunded=1'
+  order.details = string.gsub(order.details, ' refunded=1', '') .. ' refunded=1'
 end
 
-reply = answer('DONE ' .. left)
+reply = store_reply('DONE ' .. counts)
 save_order(call, order_key, order)
 write_changes(call)
 count_return(call, order, part)
 if call.id ~= '' then
-  save_order(call, call.record, {state = 'added', left = left .. ' call=refund', cart = call.cart, customer = order_id})
+  save_order(call, call.record,
+    {state = 'added', details = counts .. ' call=refund', cart = call.cart, customer = order_id})
 end
 log(call, 'refund', order_id, call.cart, order.customer, nil, 'refund', call.id)
 return reply

@@ -19,7 +19,7 @@ local sale = string.format('%d', math.max(now_ms(call), last + 1))
 -- and this call can be retried if UNLINK fails.
 redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
-reply = answer('DONE')
+reply = store_reply('DONE')
 write('hset', call.bought, 'sale', sale)
 log(call, 'reset_limits', '', '{}', '')
 return reply

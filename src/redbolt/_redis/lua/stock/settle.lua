@@ -21,11 +21,11 @@ if not is_locked(call) then
   for _, line in ipairs(call.lines) do
     line.count = read_count(line.key)
     if line.count then
-      put_back(call, line, math.ceil(200 / #call.lines))
+      restock_expired(call, line, math.ceil(200 / #call.lines))
     end
   end
 end
 
-local articles, turn_page = find_abandoned(call)
-turn_page()
-return answer('DONE ' .. cjson.encode(articles))
+local articles, advance_cursor = find_abandoned(call)
+advance_cursor()
+return store_reply('DONE ' .. cjson.encode(articles))

@@ -14,8 +14,8 @@ local function find_abandoned(call)
     local length, start = string.match(member, '^(%d+):()')
     local power_at = start + length
     local article = string.sub(member, start, power_at - 1)
-    local ends = tonumber(string.sub(member, power_at + 1, power_at + 14))
-    if ends <= now_ms(call) and article ~= articles[#articles] then
+    local expiry = tonumber(string.sub(member, power_at + 1, power_at + 14))
+    if expiry <= now_ms(call) and article ~= articles[#articles] then
       articles[#articles + 1] = article
       bytes = bytes + #article
     end

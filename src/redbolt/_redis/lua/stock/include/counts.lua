@@ -2,9 +2,9 @@
 -- `count`, and the calling script sets the field `change`. Needs receipts.lua, metadata_cleanup.lua and quantities.lua.
 
 -- Add the quantities of an item's expired reservations back to its stock count, and delete these reservations
--- from the sorted set (members.lua). To keep the script short, each range query deletes at most `most`
+-- from the sorted set (members.lua). To keep the script short, each range query deletes at most `max_members`
 -- members; later calls delete the rest.
-local function put_back(call, line, most)
+local function restock_expired(call, line, max_members)
   local article = line.article
   local state = redis.call('hget', call.states, article)
   if not state then
@@ -13,18 +13,19 @@ local function put_back(call, line, most)
   line.has_holds = true
 
   local since, powers = state_of(call, article, state)
-  local beyond = string.format('%014d', math.max(now_ms(call), since) + 1)
-  local ended = {}
+  local upper_bound = string.format('%014d', math.max(now_ms(call), since) + 1)
+  local expired_members = {}
   for power = 0, powers - 1 do
     local head = group(article, power)
-    local members = redis.call('zrangebylex', call.holds, '[' .. head, '(' .. head .. beyond, 'LIMIT', '0', most)
+    local members = redis.call('zrangebylex', call.holds, '[' .. head, '(' .. head .. upper_bound,
+      'LIMIT', '0', max_members)
     for _, member in ipairs(members) do
-      local length, rest = string.match(member, '^(%d+):(.*)', #head + #beyond + 1)
-      ended[member] = '~' .. length .. ':' .. string.sub(rest, 1, length) .. member
+      local length, rest = string.match(member, '^(%d+):(.*)', #head + #upper_bound + 1)
+      expired_members[member] = '~' .. length .. ':' .. string.sub(rest, 1, length) .. member
     end
   end
 
-  local sum = next(ended) and expired(call, article, since, powers) or 0
+  local sum = next(expired_members) and expired(call, article, since, powers) or 0
   if sum > 0 then
     since = call.now
     redis.call('hset', call.states, article, string.format('%d %d', since, powers))
@@ -33,10 +34,10 @@ local function put_back(call, line, most)
     line.count = line.count + sum
   end
 
-  for member, of_customer in pairs(ended) do
+  for member, of_customer in pairs(expired_members) do
     redis.call('zrem', call.holds, member, of_customer)
   end
-  if next(ended) or call.options.inspects then
+  if next(expired_members) or call.options.inspects then
     shrink_state(call, article, since, powers)
   end
 end
@@ -66,7 +67,7 @@ local function load_counts(call)
     if not line.count then
       return 'BAD ' .. i
     end
-    put_back(call, line, '8')
+    restock_expired(call, line, '8')
   end
 end
 
@@ -74,7 +75,7 @@ end
 -- result is nil, or the reply that rejects the call: FULL if a count would overflow, or SHORT if
 -- `needs_goods` is set and a count would drop below 0.
 local function plan_changes(call, size, needs_goods)
-  local counts, lacks = {}, {}
+  local counts, shortfalls = {}, {}
   local is_short = false
   for i, line in ipairs(call.lines) do
     local count = line.count + line.change
@@ -82,14 +83,14 @@ local function plan_changes(call, size, needs_goods)
       return nil, 'FULL ' .. i
     end
 
-    lacks[i] = '0'
+    shortfalls[i] = '0'
     if needs_goods and line.change < 0 and count < 0 then
-      lacks[i] = string.format('%d', count)
+      shortfalls[i] = string.format('%d', count)
       is_short = true
     end
-    counts[i] = string.format('%d', line.has_holds and for_sale(call, line.article, count, line.released) or count)
+    counts[i] = string.format('%d', line.has_holds and available(call, line.article, count, line.released) or count)
   end
-  return table.concat(counts, ' ', 1, size), is_short and 'SHORT ' .. table.concat(lacks, ' ') or nil
+  return table.concat(counts, ' ', 1, size), is_short and 'SHORT ' .. table.concat(shortfalls, ' ') or nil
 end
 
 local function write_changes(call)

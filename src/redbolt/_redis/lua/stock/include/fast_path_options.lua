@@ -21,16 +21,17 @@ local function check_options(options, size, customer, is_reservation, has_holds)
     return ''
   end
 
-  local buyer, limit = string.format('%d:', #customer) .. customer, options.limit
+  local customer_prefix, limit = string.format('%d:', #customer) .. customer, options.limit
   -- Reserved items count towards the purchase limit, and only the general path adds them up. So leave the
   -- fast path if the customer has a reservation.
-  if limit and has_holds and call('zrangebylex', holds, '[~' .. buyer, '(~' .. buyer .. ':', 'LIMIT', '0', '1')[1] then
+  if limit and has_holds
+    and call('zrangebylex', holds, '[~' .. customer_prefix, '(~' .. customer_prefix .. ':', 'LIMIT', '0', '1')[1] then
     return nil
   end
 
   local purchases = {}
   for i = 1, size do
-    local field, quantity = buyer .. ARGV[5 + 2 * i], ARGV[6 + 2 * i]
+    local field, quantity = customer_prefix .. ARGV[5 + 2 * i], ARGV[6 + 2 * i]
     local sum = (call('hget', bought, field) or 0) + quantity
     if limit and sum > limit then
       return nil
@@ -47,7 +48,7 @@ local function check_options(options, size, customer, is_reservation, has_holds)
 end
 
 -- Store the customer's purchase totals, and log the sale. Returns an error message, or nil on success.
-local function write_options(options, size, customer, ends)
+local function write_options(options, size, customer, expiry)
   local bought, log = KEYS[5 + size], KEYS[6 + size]
   for field, sum in pairs(options.purchases or {}) do
     local reply = redis.pcall('hset', bought, field, sum)
@@ -58,9 +59,9 @@ local function write_options(options, size, customer, ends)
 
   if options.has_log then
     local id, cart = ARGV[2], ARGV[4]
-    local event, ends_text = ends and 'reserve' or 'take', ends and string.format('%d', ends) or ''
+    local event, expiry_text = expiry and 'reserve' or 'take', expiry and string.format('%d', expiry) or ''
     local reply = redis.pcall('xadd', log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer,
-      'until', ends_text)
+      'until', expiry_text)
     return reply.err
   end
 end

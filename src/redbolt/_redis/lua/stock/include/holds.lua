@@ -3,7 +3,7 @@
 
 local function add_holds(call, order)
   for article, quantity in pairs(order.goods) do
-    local members, needed = members_of(article, quantity, order.ends, order.customer, order.id)
+    local members, needed = members_of(article, quantity, order.expiry, order.customer, order.id)
     for i = 1, #members do
       write('zadd', call.holds, '0', members[i])
     end
@@ -17,7 +17,7 @@ end
 
 local function remove_holds(call, order)
   for article, quantity in pairs(order.goods) do
-    local members = members_of(article, quantity, order.ends, order.customer, order.id)
+    local members = members_of(article, quantity, order.expiry, order.customer, order.id)
     write('zrem', call.holds, unpack(members))
   end
 end

@@ -3,19 +3,20 @@
 -- Return "LIMIT numbers" if the changes would give a customer more than `limit` of an item, bought or
 -- reserved. Otherwise return nil. There is one number per item: the excess as a negative number, or 0.
 local function check_limit(call, customer, limit)
-  local buyer = string.format('%d:', #customer) .. customer
-  local rooms, is_over = {}, false
+  local customer_prefix = string.format('%d:', #customer) .. customer
+  local excesses, is_over_limit = {}, false
   for i, line in ipairs(call.lines) do
     -- Read the purchase total even if there is no limit, so that a WRONGTYPE error occurs before the first
     -- write.
-    local bought = redis.call('hget', call.bought, buyer .. line.article) or 0
-    local room = 0
+    local bought = redis.call('hget', call.bought, customer_prefix .. line.article) or 0
+    local allowance = 0
     if limit and line.change < 0 then
-      local held = line.has_holds and reserved(call, '~' .. buyer, line.article, state_of(call, line.article)) or 0
-      room = limit + line.change - bought - held
+      local held = line.has_holds
+        and reserved(call, '~' .. customer_prefix, line.article, state_of(call, line.article)) or 0
+      allowance = limit + line.change - bought - held
     end
-    rooms[i] = room < 0 and string.format('%d', room) or '0'
-    is_over = is_over or room < 0
+    excesses[i] = allowance < 0 and string.format('%d', allowance) or '0'
+    is_over_limit = is_over_limit or allowance < 0
   end
-  return is_over and 'LIMIT ' .. table.concat(rooms, ' ') or nil
+  return is_over_limit and 'LIMIT ' .. table.concat(excesses, ' ') or nil
 end

@@ -13,9 +13,9 @@ local function group(article, power)
 end
 
 -- Return the sorted-set members that represent a reserved quantity, and the bit length of that quantity.
-local function members_of(article, quantity, ends, customer, id)
-  local buyer = customer == '' and '0:' or string.format('%d:', #customer) .. customer
-  local tail = string.format('%014d', ends) .. buyer .. id
+local function members_of(article, quantity, expiry, customer, id)
+  local customer_prefix = customer == '' and '0:' or string.format('%d:', #customer) .. customer
+  local tail = string.format('%014d', expiry) .. customer_prefix .. id
   local members, power = {}, 0
   while quantity > 0 do
     local bit = quantity % 2
@@ -23,7 +23,7 @@ local function members_of(article, quantity, ends, customer, id)
       local member = group(article, power) .. tail
       members[#members + 1] = member
       if customer ~= '' then
-        members[#members + 1] = '~' .. buyer .. member
+        members[#members + 1] = '~' .. customer_prefix .. member
       end
     end
     quantity = (quantity - bit) / 2

@@ -8,13 +8,13 @@ local function load_order(call, key)
   if order then
     -- Never shorten the record's TTL, which an earlier call may have set higher. Use pcall, because the ACL
     -- user may lack the PTTL permission.
-    local left = tonumber(redis.pcall('pttl', key)) or 0
-    if order.state == 'reserved' and not order.is_over then
-      left = left - (order.ends - now_ms(call))
+    local stored_keep = tonumber(redis.pcall('pttl', key)) or 0
+    if order.state == 'reserved' and not order.is_expired then
+      stored_keep = stored_keep - (order.expiry - now_ms(call))
     end
-    order.keep = string.format('%d', math.max(call.keep, left))
+    order.keep = string.format('%d', math.max(call.keep, stored_keep))
   end
-  if order and order.is_over then
+  if order and order.is_expired then
     redis.call('set', key, 'expired' .. string.sub(record, #order.state + 1), 'PX', order.keep)
     order.state = 'expired'
   end
@@ -24,12 +24,12 @@ end
 -- Return nil if the order is reserved or sold. Otherwise return the reply that rejects the call: "ENDED
 -- state" for an unknown, cancelled or expired order, or "OTHER state" if the id belongs to a call such as
 -- `add`.
-local function without_goods(order)
+local function check_order(order)
   if not order or order.cart == '' then
     return 'ENDED unknown'
   elseif order.state == 'cancelled' or order.state == 'expired' then
     return 'ENDED ' .. order.state
   elseif order.state == 'added' then
-    return 'OTHER ' .. (string.match(order.left, ' call=(%S+)') or 'added')
+    return 'OTHER ' .. (string.match(order.details, ' call=(%S+)') or 'added')
   end
 end

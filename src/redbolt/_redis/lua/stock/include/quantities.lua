@@ -14,11 +14,11 @@ end
 -- non-empty `prefix` selects the reservations of one customer.
 local function sum_holds(call, prefix, article, powers, from, to)
   local first = string.format('%014d', from + 1)
-  local beyond = to and string.format('%014d', to + 1) or ':'
+  local upper_bound = to and string.format('%014d', to + 1) or ':'
   local sum = 0
   for power = 0, powers - 1 do
     local head = prefix .. group(article, power)
-    sum = sum + 2 ^ power * redis.call('zlexcount', call.holds, '[' .. head .. first, '(' .. head .. beyond)
+    sum = sum + 2 ^ power * redis.call('zlexcount', call.holds, '[' .. head .. first, '(' .. head .. upper_bound)
   end
   return sum
 end
@@ -43,7 +43,7 @@ end
 -- quantity, which makes the stored count negative. Report 0 if the remaining reservations cover that deficit,
 -- and otherwise the negative count. `released` is the reserved quantity that this call is about to free, or
 -- nil.
-local function for_sale(call, article, count, released)
+local function available(call, article, count, released)
   if count < 0 and count + reserved(call, '', article, state_of(call, article)) >= (released or 0) then
     return 0
   end

@@ -9,7 +9,7 @@
 
 -- Store the result in the receipt, and return the reply. Call this before writing the change, so that an
 -- out-of-memory server fails here.
-local function answer(text)
+local function store_reply(text)
   redis.call('set', KEYS[1], ARGV[1] .. ' ' .. text, 'PX', '600000')
   if #text >= 190 or string.find(text, '"', 1, true) then
     return 'LONG'
@@ -17,8 +17,8 @@ local function answer(text)
   return text
 end
 
--- Run a command after `answer` has stored the result. If the command fails, replace the stored result with
--- PARTLY, and abort the script.
+-- Run a command after `store_reply` has stored the result. If the command fails, replace the stored result
+-- with PARTLY, and abort the script.
 local function write(...)
   local reply = redis.pcall(...)
   if type(reply) == 'table' and reply.err then
@@ -45,13 +45,13 @@ local function check_call(call, ends_order)
 
   local receipt = redis.call('get', KEYS[1])
   if receipt then
-    local number, last = tonumber(ARGV[1]), tonumber(string.sub(receipt, 1, 15))
-    if last > number then
+    local sequence, last = tonumber(ARGV[1]), tonumber(string.sub(receipt, 1, 15))
+    if last > sequence then
       return 'LATE'
-    elseif last == number then
+    elseif last == sequence then
       -- This is a retry, so return the stored result. Write the receipt again, because the client may send
       -- WAIT next, and WAIT covers only the writes of its own connection.
-      return answer(string.sub(receipt, 17))
+      return store_reply(string.sub(receipt, 17))
     end
   end
 
@@ -64,17 +64,18 @@ local function check_call(call, ends_order)
     end
   end
 
-  local kind = call.log and redis.call('type', call.log).ok
-  if kind and kind ~= 'stream' and kind ~= 'none' then
-    return answer('BAD 0')
+  local key_type = call.log and redis.call('type', call.log).ok
+  if key_type and key_type ~= 'stream' and key_type ~= 'none' then
+    return store_reply('BAD 0')
   end
 end
 
--- Append an event to the log, if there is one. `ends` is an expiry time or nil. Any other arguments are extra
+-- Append an event to the log, if there is one. `expiry` is a time or nil. Any other arguments are extra
 -- field-value pairs.
-local function log(call, event, id, cart, customer, ends, ...)
+local function log(call, event, id, cart, customer, expiry, ...)
   if call.log then
-    local ends_text = ends and string.format('%d', ends) or ''
-    write('xadd', call.log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer, 'until', ends_text, ...)
+    local expiry_text = expiry and string.format('%d', expiry) or ''
+    write('xadd', call.log, '*', 'event', event, 'id', id, 'cart', cart, 'customer', customer,
+      'until', expiry_text, ...)
   end
 end

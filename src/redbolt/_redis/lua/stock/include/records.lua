@@ -11,19 +11,20 @@
 --   sale      the ID of the sales period in which the order was bought; see purchases.lua
 --   call      which call created the record: set, adjust or refund; used only in the state "added"
 
--- Parse a record into an order. `is_over` is true if the record says "reserved" but the reservation has
--- expired. Needs expiry_metadata.lua.
+-- Parse a record into an order. `details` holds the counts and the notes. `is_expired` is true if the record
+-- says "reserved" but the reservation has expired. Needs expiry_metadata.lua.
 local function parse_record(call, record)
-  local state, ends, left, cart, customer = string.match(record, '^(%a+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)')
+  local state, expiry, details, cart, customer = string.match(record, '^(%a+) (%d+) ([^\n]*)\n([^\n]*)\n(.*)')
   if not state then
     error('the key of an id holds no record of a Stock')
   end
 
-  local order = {id = call.id, state = state, ends = tonumber(ends), left = left, cart = cart, customer = customer}
+  local order = {id = call.id, state = state, expiry = tonumber(expiry), details = details,
+    cart = cart, customer = customer}
   if state == 'reserved' then
     order.goods = cjson.decode(cart)
     order.now = time_for(call, order.goods)
-    order.is_over = order.ends <= order.now
+    order.is_expired = order.expiry <= order.now
   end
   return order
 end

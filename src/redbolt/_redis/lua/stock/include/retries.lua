@@ -2,21 +2,21 @@
 
 -- Return two parts of an order's record: the stock counts, and the name=value fields after them.
 local function counts_and_notes(order)
-  return string.match(order.left, '^([%d %-]*%d)(.*)')
+  return string.match(order.details, '^([%d %-]*%d)(.*)')
 end
 
 -- Save the original cart's digest and counts before the cart changes, so that a retry of the original call is
 -- still recognized and gets the same result.
 local function note_first_call(order)
-  if not string.find(order.left, ' first=', 1, true) then
+  if not string.find(order.details, ' first=', 1, true) then
     local counts = string.gsub(counts_and_notes(order), ' ', ',')
-    order.left = order.left .. ' first=' .. redis.sha1hex(order.cart) .. ':' .. counts
+    order.details = order.details .. ' first=' .. redis.sha1hex(order.cart) .. ':' .. counts
   end
 end
 
 -- Return the reply to a call whose id has been used before: the original result if the call is a retry, and
 -- otherwise a rejection. `name` is the method: add, take, reserve, set, adjust or refund.
-local function answer_to_repeat(call, order, name, customer)
+local function reply_to_retry(call, order, name, customer)
   if order.cart == '' then
     return 'ENDED barred'
   elseif order.state == 'cancelled' or order.state == 'expired' then

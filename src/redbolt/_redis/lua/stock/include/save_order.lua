@@ -3,8 +3,8 @@
 local function save_order(call, key, order)
   local head, keep = order.state .. ' 0 ', order.keep or call.keep
   if order.state == 'reserved' then
-    head = string.format('reserved %d ', order.ends)
-    keep = string.format('%d', keep + order.ends - now_ms(call))
+    head = string.format('reserved %d ', order.expiry)
+    keep = string.format('%d', keep + order.expiry - now_ms(call))
   end
-  write('set', key, head .. order.left .. '\n' .. order.cart .. '\n' .. order.customer, 'PX', keep)
+  write('set', key, head .. order.details .. '\n' .. order.cart .. '\n' .. order.customer, 'PX', keep)
 end
