@@ -56,3 +56,15 @@ def test_legacy_lease_attribute_names_still_work(lock):
         lease.surely_ns = 10**10
         assert lease.token
         assert (lease.max_validity_ns, lease.was_read, lease.latch) == (10**10, True, b"")
+
+
+def test_legacy_lease_method_names_still_work(lock):
+    assert lock.acquire()
+    lease = lock.lease
+    lease.doubt(0, 10**10)
+    lease.disengage()
+    assert (lease.max_validity_ns, lease.renewal, lease.is_troubled()) == (10**10, None, False)
+
+    lease.end(handed_off=True)
+    assert lease.state is State.HANDED_OFF
+    assert lock.locked()

@@ -13,7 +13,7 @@ from redbolt.lease import Lease, State
 SOURCES = Path(redbolt.__file__).parent
 SETTABLE_FIELDS = {
     *LEASE_FIELDS,
-    *[name for name, value in vars(Lease).items() if getattr(value, "fset", None)],
+    *[name for name in dir(Lease) if getattr(getattr(Lease, name), "fset", None)],
 }
 FALSE_POSITIVES = {
     ("_admin/redis_locks.py", "held.holds"),

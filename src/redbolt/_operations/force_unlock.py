@@ -37,7 +37,7 @@ def force_unlock(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[b
         raise unavailable_error(engine, votes, spec, "cannot free")
 
     if lease is not None:
-        lease.end()
+        lease._note_ended()
         leases.forget(lock, lease)
     for token, _ in Counter(filter(None, tokens)).most_common(1):
         yield from confirm_force_unlock(engine, spec, token)

@@ -91,7 +91,7 @@ def test_lost_wait_returns_when_the_renewal_passes_to_a_successor(lock, monkeypa
 
     assert waiter.result() is False
     assert successor.held
-    successor.end()
+    successor._note_ended()
 
 
 def test_lost_wait_times_out_when_the_clock_is_advanced(lock, clock):
