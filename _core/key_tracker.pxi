@@ -70,7 +70,13 @@ cdef bint send_ttl_query(
 
 
 cdef void track_on_node(
-    EngineState* e, ConnectionSet* cs, int i, const BytesView* key, uint64_t key_id, const BytesView* channel, EncodedTimeout node_timeout_ns
+    EngineState* e,
+    ConnectionSet* cs,
+    int i,
+    const BytesView* key,
+    uint64_t key_id,
+    const BytesView* channel,
+    EncodedTimeout node_timeout_ns,
 ) noexcept nogil:
     cdef NodeState* node = e.node[i]
     cdef Connection* conn = &cs.conn[i]

@@ -22,7 +22,10 @@ cdef void note_late_delete(const PackedCommand* delete) noexcept nogil:
 cdef bint has_late_delete(uint64_t key_hash, uint64_t token_hash, int64_t since_ns) noexcept nogil:
     cdef int at
     for at in range(MAX_LATE_DELETES):
-        if rb_load64(&late_delete_times_ns[at]) >= since_ns and rb_load64(&late_delete_ids[at]) == delete_id(key_hash, token_hash):
+        if (
+            rb_load64(&late_delete_times_ns[at]) >= since_ns
+            and rb_load64(&late_delete_ids[at]) == delete_id(key_hash, token_hash)
+        ):
             return True
     return False
 
@@ -37,7 +40,9 @@ cdef LateReplies* take_late_replies(Connection* conn) noexcept nogil:
     """
     if conn.state != READY or conn.partial_reply_size or conn.bytes_to_skip or rb_reader_error(conn.reader)[0]:
         return NULL
-    cdef LateReplies* late_replies = <LateReplies*>calloc(1, sizeof(LateReplies) + conn.pending_count * sizeof(PackedCommand*))
+    cdef LateReplies* late_replies = <LateReplies*>calloc(
+        1, sizeof(LateReplies) + conn.pending_count * sizeof(PackedCommand*)
+    )
     if late_replies == NULL:
         return NULL
     late_replies.reader = rb_reader(&late_replies.reply)
@@ -76,12 +81,19 @@ cdef void parse_late_replies(LateReplies* late_replies, const char* chunk, ssize
     if late_replies.parsed_count < late_replies.count:
         redisReaderFeed(late_replies.reader, chunk, size)
     while late_replies.parsed_count < late_replies.count:
-        if redisReaderGetReply(late_replies.reader, &reply) != REDIS_OK or rb_reader_buffered(late_replies.reader) > MAX_REPLY_SIZE:
+        if (
+            redisReaderGetReply(late_replies.reader, &reply) != REDIS_OK
+            or rb_reader_buffered(late_replies.reader) > MAX_REPLY_SIZE
+        ):
             late_replies.parsed_count = late_replies.count
         elif reply == NULL:
             return
         elif late_replies.reply.type != REDIS_REPLY_PUSH and late_replies.reply.type != REDIS_REPLY_ATTR:
-            if late_replies.deletes[late_replies.parsed_count] != NULL and late_replies.reply.type == REDIS_REPLY_INTEGER and late_replies.reply.integer == 1:
+            if (
+                late_replies.deletes[late_replies.parsed_count] != NULL
+                and late_replies.reply.type == REDIS_REPLY_INTEGER
+                and late_replies.reply.integer == 1
+            ):
                 note_late_delete(late_replies.deletes[late_replies.parsed_count])
             late_replies.parsed_count += 1
 

@@ -52,7 +52,9 @@ cpdef inline int64_t renewal_ttl_ms(
     return min(lease_ms, (until_ns - now_ns + drift_ns) // 1_000_000)
 
 
-cpdef inline int64_t renewal_deadline_ns(int64_t valid_until_ns, int64_t lease_ms, EncodedTimeout node_timeout_ns) noexcept nogil:
+cpdef inline int64_t renewal_deadline_ns(
+    int64_t valid_until_ns, int64_t lease_ms, EncodedTimeout node_timeout_ns
+) noexcept nogil:
     return valid_until_ns - min(node_timeout_ns, lease_ms * 125_000)
 
 

@@ -300,7 +300,10 @@ cdef void retire_renewal_set(EngineState* e, int64_t* due) noexcept nogil:
     cdef bint is_needed
     cdef int i
     pthread_mutex_lock(&e.mutex)
-    is_needed = e.renewal_set.close_count_at_open == e.close_count and (e.lease_count or e.close_count_at_use == e.close_count)
+    is_needed = (
+        e.renewal_set.close_count_at_open == e.close_count
+        and (e.lease_count or e.close_count_at_use == e.close_count)
+    )
     pthread_mutex_unlock(&e.mutex)
     if is_needed and rb_now_ns() < idle_ns:
         due[0] = min(due[0], idle_ns)

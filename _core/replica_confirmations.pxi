@@ -53,7 +53,9 @@ cdef bint queue_first_confirmation(Connection* conn) noexcept nogil:
 
     for i in range(count):
         other = wait_command_of(&deferred[i].loop_request.request)
-        deferred[i].shares_reply = other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
+        deferred[i].shares_reply = (
+            other.length == command.length and memcmp(other.bytes, command.bytes, other.length) == 0
+        )
         # A slow loop iteration may have moved the deadline.
         deferred[i].due_ns = deferred[i].loop_request.due_ns
         if deferred[i].shares_reply and not conn_push_pending(conn, &deferred[i]):

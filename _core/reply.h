@@ -74,7 +74,9 @@ static inline void rb_on_nested_string(const redisReadTask *task, const char *te
                                                              : RB_OTHER;
         else if (task->idx == 1 && reply->kind == RB_MESSAGE) {
             reply->key_id = rb_hash(text, length);
-            if (length >= strlen(RB_NOTIFICATION_CHANNEL_PREFIX) && rb_equals(text, strlen(RB_NOTIFICATION_CHANNEL_PREFIX), RB_NOTIFICATION_CHANNEL_PREFIX)) reply->kind = RB_NOTIFICATION;
+            if (length >= strlen(RB_NOTIFICATION_CHANNEL_PREFIX)
+                && rb_equals(text, strlen(RB_NOTIFICATION_CHANNEL_PREFIX), RB_NOTIFICATION_CHANNEL_PREFIX))
+                reply->kind = RB_NOTIFICATION;
         } else if (task->idx == 2 && reply->kind == RB_NOTIFICATION)
             rb_store_text(reply, text, length, length);
     } else if (grandparent && !grandparent->parent && grandparent->type == REDIS_REPLY_PUSH && parent->idx == 1) {
@@ -89,7 +91,8 @@ static void *rb_on_string(const redisReadTask *task, char *text, size_t length) 
         rb_on_nested_string(task, text, length);
         return rb_continue;
     }
-    return rb_store_text(reply, text, length, length < reply->max_length ? length : reply->max_length) ? rb_continue : NULL;
+    return rb_store_text(reply, text, length, length < reply->max_length ? length : reply->max_length)
+        ? rb_continue : NULL;
 }
 
 static void *rb_on_array(const redisReadTask *task, size_t elements) {

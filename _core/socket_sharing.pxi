@@ -60,7 +60,11 @@ cdef void note_rejection(EngineState* e, NodeState* node, const char* cause) noe
     """
     cdef int64_t now = rb_now_ns()
     cdef int64_t full_since_ns = rb_load64(&node.full_since_ns) or now
-    cdef int64_t backoff_ns = MAX_REJECTION_BACKOFF_NS if strstr(cause, MAX_CLIENTS_ERROR) != NULL else MIN_REJECTION_BACKOFF_NS + now - full_since_ns
+    cdef int64_t backoff_ns = (
+        MAX_REJECTION_BACKOFF_NS
+        if strstr(cause, MAX_CLIENTS_ERROR) != NULL
+        else MIN_REJECTION_BACKOFF_NS + now - full_since_ns
+    )
     copy_cause(node.rejection_text, cause, strlen(cause))
     rb_store64(&node.retry_ns, now + min(backoff_ns, MAX_REJECTION_BACKOFF_NS))
     rb_store64(&node.full_since_ns, full_since_ns)
@@ -75,7 +79,13 @@ cdef bint note_if_rejected(EngineState* e, Connection* conn, const char* cause) 
     holds the node's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    if conn.was_accepted or conn.should_reconnect or conn.is_failure_ignored or conn.kind or not rb_load(&node.working_sockets):
+    if (
+        conn.was_accepted
+        or conn.should_reconnect
+        or conn.is_failure_ignored
+        or conn.kind
+        or not rb_load(&node.working_sockets)
+    ):
         return False
     note_rejection(e, node, cause)
     rb_atomic_add(&node.faults, 1)
@@ -143,7 +153,11 @@ cdef bint conn_borrow(EngineState* e, ConnectionSet* cs, Connection* conn, int64
         return True
 
     cdef int64_t retry_ns = rb_load64(&node.retry_ns)
-    cdef bint retries = not conn.last_polled_ns and now >= retry_ns and rb_compare_and_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
+    cdef bint retries = (
+        not conn.last_polled_ns
+        and now >= retry_ns
+        and rb_compare_and_swap64(&node.retry_ns, retry_ns, now + MAX_REJECTION_BACKOFF_NS)
+    )
     if not full_since_ns or not has_other_sockets(node, conn) or retries:
         remove_socket_waiter(node, conn)
         conn.tests_connection_limit = full_since_ns != 0
@@ -256,7 +270,14 @@ cdef bint conn_lend(EngineState* e, Connection* conn) noexcept nogil:
     caller holds the connection's mutex.
     """
     cdef NodeState* node = e.node[conn.node]
-    if conn.state != READY or not conn.has_replied or conn.pending_count or conn.out.length or conn.partial_reply_size or conn.is_draining:
+    if (
+        conn.state != READY
+        or not conn.has_replied
+        or conn.pending_count
+        or conn.out.length
+        or conn.partial_reply_size
+        or conn.is_draining
+    ):
         return False
     if not conn.was_accepted:
         conn_close(e, conn)

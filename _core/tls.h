@@ -50,7 +50,8 @@ typedef struct {
     X(SSL_get_error) X(SSL_get_verify_result) X(SSL_is_init_finished) X(SSL_new) X(SSL_read) X(SSL_set1_host)     \
     X(SSL_set_bio) X(SSL_set_connect_state) X(SSL_write) X(TLS_client_method) X(X509_STORE_add_cert) X(X509_free) \
     X(SSL_CTX_get_security_level) X(SSL_CTX_set_security_level) X(X509_VERIFY_PARAM_set_hostflags)                \
-    X(X509_STORE_set_flags) X(X509_VERIFY_PARAM_set1_ip) X(X509_VERIFY_PARAM_set1_ip_asc) X(X509_verify_cert_error_string)
+    X(X509_STORE_set_flags) X(X509_VERIFY_PARAM_set1_ip) X(X509_VERIFY_PARAM_set1_ip_asc)                         \
+    X(X509_verify_cert_error_string)
 
 #define RB_DECLARE(name) __typeof__(name) *name;
 typedef struct { RB_OPENSSL(RB_DECLARE) } rb_openssl;
@@ -239,7 +240,8 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
     if (*host) {
         X509_VERIFY_PARAM *parameters = openssl.SSL_get0_param(t->ssl);
         int is_address = openssl.X509_VERIFY_PARAM_set1_ip_asc(parameters, host);
-        if (!is_address) openssl.SSL_ctrl(t->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name, (void *)host);
+        if (!is_address)
+            openssl.SSL_ctrl(t->ssl, SSL_CTRL_SET_TLSEXT_HOSTNAME, TLSEXT_NAMETYPE_host_name, (void *)host);
         openssl.X509_VERIFY_PARAM_set_hostflags(parameters, X509_CHECK_FLAG_NO_PARTIAL_WILDCARDS);
         if (!s->checks_name) openssl.X509_VERIFY_PARAM_set1_ip(parameters, NULL, 0);
         else if (!is_address) openssl.SSL_set1_host(t->ssl, host);
@@ -289,7 +291,9 @@ static void rb_tls_encrypt(rb_tls *t, const char **bytes, size_t *length) {
     *length = rb_tls_output(t, bytes);
 }
 
-static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) { openssl.BIO_write(t->in, bytes, (int)length); }
+static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) {
+    openssl.BIO_write(t->in, bytes, (int)length);
+}
 
 /* Decrypt buffered input. Return the byte count, 0 if more input is needed, RB_TLS_CLOSED or RB_TLS_ERROR. */
 static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) {
@@ -344,7 +348,9 @@ static inline void rb_tls_close(rb_tls *t) { (void)t; }
 static inline size_t rb_tls_output(rb_tls *t, const char **bytes) { return (void)t, (void)bytes, 0; }
 static inline void rb_tls_encrypt(rb_tls *t, const char **bytes, size_t *length) { (void)t, (void)bytes, (void)length; }
 static inline void rb_tls_feed(rb_tls *t, const char *bytes, size_t length) { (void)t, (void)bytes, (void)length; }
-static inline ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) { return (void)t, (void)bytes, (void)capacity, 0; }
+static inline ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) {
+    return (void)t, (void)bytes, (void)capacity, 0;
+}
 static inline int rb_tls_is_open(rb_tls *t) { return (void)t, 1; }
 static inline void rb_tls_cause(rb_tls *t, char *cause, size_t size) { (void)t, (void)cause, (void)size; }
 static inline void rb_tls_free_context(rb_tls_settings *s) { (void)s; }

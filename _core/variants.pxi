@@ -35,7 +35,9 @@ cdef inline int choose_variant(Request* r, Connection* conn) noexcept nogil:
 cdef bint retry_preferred_variant(Request* r, Connection* conn, int category) noexcept nogil:
     """If the node rejected a fallback script, send the preferred variant instead and return True."""
     cdef int preferred = r.engine.node[conn.node].variant[r.command]
-    cdef bint is_refused = category == UNSUPPORTED or (category == SETUP and preferred < prepared[r.command].plain_variant_count)
+    cdef bint is_refused = (
+        category == UNSUPPORTED or (category == SETUP and preferred < prepared[r.command].plain_variant_count)
+    )
     if not is_refused or not r.fallback_nodes >> conn.node & 1:
         return False
     r.fallback_nodes &= ~bit_of(conn.node)

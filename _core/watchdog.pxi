@@ -301,7 +301,9 @@ cdef void service_idle_sets(EngineState* e, Buffer* fds, int64_t* due, int64_t* 
     for i in range(e.nodes):
         node_retry_undos(e.node[i], now, due)
     pthread_mutex_lock(&e.mutex)
-    has_other_users = e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < CLOSE_GRACE_NS and has_undos_from_close(e))
+    has_other_users = (
+        e.loops or rb_load(&e.lease_count) or (now - e.closed_ns < CLOSE_GRACE_NS and has_undos_from_close(e))
+    )
     if e.idle == NULL and (has_other_users or e.close_count_at_use == e.close_count):
         ensure_idle_set(e, now)
     elif not has_other_users and e.close_count_at_use != e.close_count:
@@ -356,7 +358,9 @@ cdef inline bint needs_health_checks(EngineState* e, int64_t now) noexcept nogil
     return e.loops or rb_load(&e.lease_count) or now - e.used_ns < RECONNECT_WINDOW_NS
 
 
-cdef void service_set(EngineState* e, ConnectionSet* cs, bint is_first_set, Buffer* fds, int64_t now, int64_t* due) noexcept nogil:
+cdef void service_set(
+    EngineState* e, ConnectionSet* cs, bint is_first_set, Buffer* fds, int64_t now, int64_t* due
+) noexcept nogil:
     cdef Connection* conn
     cdef int i
     for i in range(e.nodes):
@@ -373,7 +377,9 @@ cdef void service_set(EngineState* e, ConnectionSet* cs, bint is_first_set, Buff
         pthread_mutex_unlock(&conn.mutex)
 
 
-cdef void service_connection(EngineState* e, Connection* conn, bint is_first_set, int64_t now, int64_t* due) noexcept nogil:
+cdef void service_connection(
+    EngineState* e, Connection* conn, bint is_first_set, int64_t now, int64_t* due
+) noexcept nogil:
     cdef NodeState* node = e.node[conn.node]
     cdef char[CAUSE_SIZE] cause
     cdef int64_t abandon_ns
@@ -409,7 +415,13 @@ cdef void service_connection(EngineState* e, Connection* conn, bint is_first_set
         conn_read(e, NULL, conn)  # the server may have closed the connection since the last read
         if conn.state == READY:
             send_pending_undos(node, conn, now, now + SILENCE_TIMEOUT_NS)
-    if conn.state == READY and is_first_set and node.unresponsive and not conn.pending_count and needs_health_checks(e, now):
+    if (
+        conn.state == READY
+        and is_first_set
+        and node.unresponsive
+        and not conn.pending_count
+        and needs_health_checks(e, now)
+    ):
         ping_node(e, conn, now)
     if conn.state == READY and conn.pending_count:
         check_reply_timeout(e, NULL, conn, now, due)
@@ -425,7 +437,9 @@ cdef void service_connection(EngineState* e, Connection* conn, bint is_first_set
                 due[0] = min(due[0], earliest_connect_ns(node))
 
 
-cdef void check_reply_timeout(EngineState* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due) noexcept nogil:
+cdef void check_reply_timeout(
+    EngineState* e, ConnectionSet* cs, Connection* conn, int64_t now, int64_t* due
+) noexcept nogil:
     """If the oldest reply is overdue, mark the node as unresponsive and replace the connection.
 
     An event loop's connection gets extra time, because its later requests may still be answered. The
