@@ -82,8 +82,7 @@ def retry_split_vote(
                 backoff_from_ns = now_ns()
 
         while token is not None and engine.pending(token) and time_to_spare_ns() > 0:
-            # Wait until the failed attempt is rolled back. A late rollback could delete the key that the
-            # retry writes.
+            # Wait until the failed attempt is undone. A late undo could delete the key that the retry writes.
             yield Sleep(now_ns() + _MS)
             backoff_from_ns = now_ns()
 
