@@ -35,7 +35,7 @@ from redbolt._base.interpreter import (
 )
 from redbolt._holders import idle_blocks
 from redbolt._holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
-from redbolt._holders.lease_protocol import AnyLease
+from redbolt._holders.lease_protocol import AnyLease, LeaseT
 from redbolt.errors import quoted
 
 __all__ = [
@@ -58,8 +58,8 @@ holds_by_lease: Final[dict[int, list[_GeneratorHold]]] = {}
 _sweep_threshold = _MIN_SWEEP_THRESHOLD
 
 
-class GeneratorLock(OwnableLock[Any], Protocol):
-    """A lock that a generator can hold, on any backend."""
+class GeneratorLock(OwnableLock[LeaseT], Protocol[LeaseT]):
+    """A lock that a generator can hold, on any backend, parameterized by its lease type."""
 
     @property
     def _server_key(self) -> bytes: ...
@@ -85,21 +85,22 @@ class _GeneratorHold:
 
     def __init__(
         self,
-        lock: GeneratorLock,
+        lock: GeneratorLock[LeaseT],
         caller: Caller,
-        lease: AnyLease,
+        lease: LeaseT,
         frames: tuple[FrameType, ...],
         is_block: bool,
-        on_end: Callable[[Any], object] | None,
-        give_up: Callable[[Any], bool],
+        on_end: Callable[[weakref.ref[LeaseT]], object] | None,
+        give_up: Callable[[LeaseT], bool],
     ) -> None:
         self.caller = caller
-        self.lease = weakref.ref(lease)
+        self.lease: weakref.ref[AnyLease] = weakref.ref(lease)
         self.is_block = is_block
-        self._lock = weakref.ref(lock)
+        # The holds of all backends share the same tables, so a hold does not keep its lease type.
+        self._lock: weakref.ref[GeneratorLock[Any]] = weakref.ref(lock)
         self._frames = frames
-        self._on_end = on_end
-        self._give_up = give_up
+        self._on_end: Callable[[Any], object] | None = on_end
+        self._give_up: Callable[[Any], bool] = give_up
         self._is_resting = False
         self._manager: object = None
 
@@ -239,7 +240,7 @@ class GeneratorStep:
             self._manager_frame = frames[-1].f_back
             self._is_block = True
 
-    def caller_for(self, *locks: GeneratorLock) -> Caller:
+    def caller_for(self, *locks: GeneratorLock[LeaseT]) -> Caller:
         """Return the caller as which the generator has acquired one of these locks, or else the task's."""
         for lock in locks:
             for frame in self._frames:
@@ -248,7 +249,7 @@ class GeneratorStep:
                         return self._resumed_caller(locks)
         return self._task_caller
 
-    def _resumed_caller(self, locks: tuple[GeneratorLock, ...]) -> Caller:
+    def _resumed_caller(self, locks: tuple[GeneratorLock[LeaseT], ...]) -> Caller:
         """`caller_for`, if the generator has acquired one of the locks in another task."""
         caller = next(filter(None, map(self._holding_caller, locks)), self._task_caller)
         if self._is_acquire and caller is not self._task_caller:
@@ -256,7 +257,7 @@ class GeneratorStep:
             self._lifetimes.append(caller.lifetime() or Lifetime.resume(caller))
         return caller
 
-    def _holding_caller(self, lock: GeneratorLock) -> Caller | None:
+    def _holding_caller(self, lock: GeneratorLock[LeaseT]) -> Caller | None:
         callers = [hold.caller for hold in self._holds_on(lock) if self._may_continue(hold, lock)]
 
         # Several callers may hold a shared lock, each through its own object.
@@ -265,7 +266,7 @@ class GeneratorStep:
                 return caller
         return callers[0] if callers and not hasattr(lock, "permits") else None
 
-    def _may_continue(self, hold: _GeneratorHold, lock: GeneratorLock) -> bool:
+    def _may_continue(self, hold: _GeneratorHold, lock: GeneratorLock[LeaseT]) -> bool:
         """Return whether this call may act as the hold's caller. An acquire may not while that task can still
         be using the lock, which the generator may have yielded to it.
         """
@@ -278,7 +279,7 @@ class GeneratorStep:
         # This acquire cannot re-enter. It waits for itself only if nobody else can release the lock.
         return has_ended and lock._is_per_caller
 
-    def _holds_on(self, lock: GeneratorLock) -> Iterator[_GeneratorHold]:
+    def _holds_on(self, lock: GeneratorLock[LeaseT]) -> Iterator[_GeneratorHold]:
         """Yield the open holds of the running generators on the lock's key, latest first."""
         for frame in self._frames:
             yield from filter(
@@ -287,10 +288,10 @@ class GeneratorStep:
 
     def hold(
         self,
-        lock: GeneratorLock,
+        lock: GeneratorLock[LeaseT],
         caller: Caller,
-        give_up: Callable[[Any], bool],
-        on_end: Callable[[Any], object] | None = None,
+        give_up: Callable[[LeaseT], bool],
+        on_end: Callable[[weakref.ref[LeaseT]], object] | None = None,
     ) -> None:
         """Record that the generator has acquired the lock as ``caller``. For the callbacks, see
         `_GeneratorHold`.
@@ -308,7 +309,7 @@ class GeneratorStep:
             _sweep()
 
     @contextmanager
-    def releasing(self, lock: GeneratorLock) -> Iterator[None]:
+    def releasing(self, lock: GeneratorLock[LeaseT]) -> Iterator[None]:
         """End the generator's latest hold on the lock, if the block releases the lock once."""
         caller = self.caller_for(lock)
         lease = lease_of(lock, caller)
@@ -331,7 +332,7 @@ def _is_entering_block(generator: FrameType) -> bool:
     return False
 
 
-def _is_read_write(lock: GeneratorLock) -> bool:
+def _is_read_write(lock: GeneratorLock[LeaseT]) -> bool:
     """Return whether this is a side of a ZooKeeper read-write lock, whose holder may take the read side."""
     return getattr(lock, "_entry_kind", "") in ("read", "write")
 
