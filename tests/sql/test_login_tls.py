@@ -1,6 +1,7 @@
 """Every TLS setting is honoured. The servers require TLS, so a successful login proves that it is used."""
 
 import ssl
+from urllib.parse import urlencode
 
 import pytest
 
@@ -201,3 +202,18 @@ def test_requiring_tls_fails_on_a_server_without_tls(database):
 def test_a_setting_of_mysql_that_cannot_be_honoured_is_refused(options, message):
     with pytest.raises(ValueError, match=message):
         Lock(f"mysql://db.invalid/shop?{options}", "a")
+
+
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("driver", ["psycopg", "pymysql"])
+def test_unusable_tls_file_is_a_setup_error(server, driver, tmp_path):
+    names = ("sslrootcert", "sslcert", "sslkey") if driver == "psycopg" else ("ssl_ca", "ssl_cert", "ssl_key")
+    options = dict(zip(names, (server.certificate.path, server.client.path, server.client.key), strict=True))
+    url = server.url_of("known:secret") + ("?sslmode=verify-ca&" if driver == "psycopg" else "?")
+    lock_once(url + urlencode(options))
+
+    (tmp_path / "empty").touch(0o600)
+    for name in names:
+        for path in (tmp_path / "empty", tmp_path / "missing", tmp_path, server.foreign.key):
+            with pytest.raises(SetupError):
+                Lock(url + urlencode(options | {name: path}), "name").acquire(blocking=False)
