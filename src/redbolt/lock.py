@@ -91,7 +91,7 @@ class Lock(SyncLock):
             client of these servers; a value below this lock's lease is invalid. Costs one query per new
             connection. Renewals and extensions are not delayed, because they count only the servers that
             still have the key. None (the default): a restarted server can grant locks immediately.
-        fence: whether each holder gets a strictly increasing fencing number; see the `fence` property.
+        fence: whether each holder gets a strictly increasing fencing token; see the `fence` property.
             Disables hand-offs. Default False.
         replicas: number of replicas that must acknowledge an acquire, so that the lock survives a failover to
             one of them. With fewer acknowledgements, the lock is not acquired. The replicas also acknowledge

@@ -87,7 +87,7 @@ class ReentrantLock(SyncLock):
 
 
 class FencedLock(ReentrantLock):
-    """A `ReentrantLock` that gives each holder a strictly increasing fencing number in `fence`.
+    """A `ReentrantLock` that gives each holder a strictly increasing fencing token in `fence`.
 
     Send the number with each write, and have the recipient reject numbers below the highest it has seen. A
     holder that was paused for longer than its lease then cannot overwrite the next holder's data. Re-entering

@@ -215,7 +215,7 @@ async def test_transaction_raises_if_the_fence_key_has_the_wrong_type(data: Guar
     data.ask("RPUSH", f"redbolt_fence:{{{NAME}}}", 1)
     lock = data.lock(fence=True)
     for _ in range(2):
-        with pytest.raises(LockError, match="cannot store the fencing number"):
+        with pytest.raises(LockError, match="cannot store the fencing token"):
             async with data.block("key", lock=lock):
                 raise AssertionError("this block must not run")
         eventually(data.is_free, what="the undo, which the caller does not wait for, has arrived")

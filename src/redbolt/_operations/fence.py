@@ -1,4 +1,4 @@
-"""Fencing numbers: each holder of a lock gets a higher number than all previous holders.
+"""Fencing tokens: each holder of a lock gets a higher number than all previous holders.
 
 Each server has a counter, which every acquire attempt increments. A lost or refused attempt leaves a harmless
 gap. With several servers, the highest number in the quorum is used, and is written back to a quorum before
@@ -86,7 +86,7 @@ def pack_fence_increment(key: bytes, is_persistent: bool) -> bytes:
 
 
 def fencing_number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
-    """Return the fencing number of a granted attempt, and whether a quorum has it. The number is 0 if no
+    """Return the fencing token of a granted attempt, and whether a quorum has it. The number is 0 if no
     server has incremented its counter.
     """
     by_node = votes.replies()
@@ -102,7 +102,7 @@ def fencing_number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
             numbers.append(replies[2])
             if replies[0] != 1:
                 warn_once(
-                    "a server refuses TIME in a script, so fencing numbers can go backwards after a failover"
+                    "a server refuses TIME in a script, so fencing tokens can go backwards after a failover"
                     " or a restart from a snapshot. Allow the TIME and EVAL commands in the user's ACL"
                 )
 
@@ -113,7 +113,7 @@ def fencing_number_of(votes: Votes, quorum: int) -> tuple[int, bool]:
 def increment_fence_again(
     engine: Sender, spec: LockSpec, lease: Lease, is_owner: tuple[Command, tuple[bytes, ...]]
 ) -> Operation[None]:
-    """Get a fencing number for a cluster lease whose counter and lock key were on different servers during
+    """Get a fencing token for a cluster lease whose counter and lock key were on different servers during
     the acquire. A lease that expired in the meantime gets no number.
 
     Raises:
@@ -123,23 +123,23 @@ def increment_fence_again(
     if not lease.held:  # the lease has ended, so a later holder may already have a lower fence
         return
     if votes.verdict == UNDECIDED:
-        raise unavailable_error(engine, votes, spec, "cannot get a fencing number for")
+        raise unavailable_error(engine, votes, spec, "cannot get a fencing token for")
     if votes.verdict != GRANTED:
-        message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it got a fencing number")
+        message = explain_loss(lease, f"lock {quoted(spec.key)} was lost before it got a fencing token")
         raise spec.errors.LockLost(message, spec.key)
 
     lease._note_fence(*fencing_number_of(votes, 1))
 
 
 def store_fence_on_quorum(engine: Sender, spec: LockSpec, number: int) -> Operation[None]:
-    """Write a fencing number back to the nodes, so that the counters of a quorum are at least that high.
+    """Write a fencing token back to the nodes, so that the counters of a quorum are at least that high.
 
     Raises:
         NodesUnavailable, SetupError: no quorum confirmed the write.
     """
     if not number:
         raise spec.errors.SetupError(
-            f"cannot store the fencing number of {quoted(spec.key)}: the servers refuse to increment"
+            f"cannot store the fencing token of {quoted(spec.key)}: the servers refuse to increment"
             f" {quoted(spec.fence)}. Allow INCR in the user's ACL, or delete that key if it is not a number",
             spec.key,
         )
@@ -148,4 +148,4 @@ def store_fence_on_quorum(engine: Sender, spec: LockSpec, number: int) -> Operat
     arguments = b"%d" % number, _COUNTER_TTL_MS
     yield Request(votes, RAISE_FENCE, spec.fence, arguments, spec.quorum, spec.node_timeout_ns)
     if votes.verdict != GRANTED:
-        raise unavailable_error(engine, votes, spec, "cannot store the fencing number of")
+        raise unavailable_error(engine, votes, spec, "cannot store the fencing token of")

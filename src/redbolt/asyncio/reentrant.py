@@ -56,7 +56,7 @@ class ReentrantLock(AsyncLock):
 
 
 class FencedLock(ReentrantLock):
-    """A `ReentrantLock` that gives each holder an increasing fencing number; see `redbolt.FencedLock`."""
+    """A `ReentrantLock` that gives each holder an increasing fencing token; see `redbolt.FencedLock`."""
 
     _layout_type = FencedLayout
 
