@@ -135,8 +135,7 @@ def test_redlock_works_with_a_mix_of_tls_and_plain_nodes(
 def test_a_client_certificate_is_presented(engine_kind: str, tls_server: TlsNode) -> None:
     raw(tls_server.node, "CONFIG", "SET", "tls-auth-clients", "yes")
     try:
-        # With TLS 1.3 the server may hang up before its alert is read, so a plain disconnect also passes.
-        with pytest.raises((SetupError, NodesUnavailable), match=r"\[SSL: |reset|closed|EOF|pipe"):
+        with pytest.raises(SetupError, match="ALERT"):
             Lock(tls_server.url(), "name", engine=engine_kind).acquire(blocking=False)
         cert_options = f"&ssl_certfile={tls_server.path}&ssl_keyfile={tls_server.key}"
         use_all_operations(Lock(tls_server.url(cert_options), "name", engine=engine_kind))

@@ -1,6 +1,7 @@
 """An unusable TLS file is a `SetupError` on both engines, and an outage with usable files is not."""
 
 import asyncio
+import select
 import ssl
 import subprocess
 from pathlib import Path
@@ -132,3 +133,23 @@ def test_tls_setting_that_python_refuses_with_a_type_error_is_a_setup_fault(cert
         assert is_setup_fault(tls_settings_fault(options, TypeError()))
         assert not tls_settings_fault(options, ConnectionRefusedError())
     assert not tls_settings_fault(usable(certificate), TypeError())
+
+
+@pytest.mark.parametrize("login", ["", "ann:sesame@"])
+def test_rejected_client_certificate_is_a_setup_error_after_the_server_has_hung_up(
+    engine_kind, server, certificate, tmp_path, monkeypatch, login
+):
+    handshake = ssl.SSLSocket.do_handshake
+
+    def handshake_and_wait(sock, *arguments):
+        handshake(sock, *arguments)
+        poll = select.poll()
+        poll.register(sock, getattr(select, "POLLRDHUP", select.POLLHUP))
+        assert poll.poll(10_000)
+
+    monkeypatch.setattr(ssl.SSLSocket, "do_handshake", handshake_and_wait)
+    untrusted = usable(Certificate(tmp_path, "other")) | {"ssl_ca_certs": certificate.path}
+    for address in ADDRESSES:
+        url = f"{address.format(server.tls_port)}?{urlencode(untrusted)}".replace("://", f"://{login}")
+        with pytest.raises(redbolt.SetupError, match="ALERT"):
+            lock_in_thread(url, engine_kind)

@@ -6,6 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
+from redbolt._clients.tls_alerts import with_alert_reports
 from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_prompt
 from redbolt._clients.tls_port import with_plaintext_detection
 from redbolt._clients.tls_settings import TlsSettings
@@ -123,7 +124,8 @@ class Dialer:
             arguments["host"], arguments["port"] = address
         if self.what != "TLS":
             return self.connection_class(**arguments)
-        return with_plaintext_detection(self.connection_class(**without_passphrase_prompt(arguments)))
+        connection = self.connection_class(**without_passphrase_prompt(arguments))
+        return with_plaintext_detection(with_alert_reports(connection))
 
     def tls_fault(self, error: BaseException) -> str:
         """Return the text of a setup fault if unusable TLS settings explain a failed connect, or else ""."""

@@ -12,6 +12,8 @@ from typing import Any
 
 import redis
 
+from redbolt._clients.tls_alerts import reporting_alerts
+
 __all__ = ["ignore_tls_tickets"]
 
 
@@ -19,6 +21,9 @@ class _IgnoreTlsTicketsMixin:
     """A connection mixin that reports no readable data until a command has been sent."""
 
     _has_sent = False
+
+    def _connect(self) -> Any:
+        return reporting_alerts(super()._connect())  # type: ignore[misc]
 
     def send_packed_command(self, *args: Any, **options: Any) -> None:
         super().send_packed_command(*args, **options)  # type: ignore[misc]

@@ -183,7 +183,8 @@ class ClientConnector:
                     f"{self._dialer.name} left unread data on the socket after connecting"
                 )
             if sock.family != AF_UNIX:
-                if is_self_connected(sock):
+                # A TLS handshake proves that there is a server. If it has hung up, the first send says why.
+                if not isinstance(sock, ssl.SSLSocket) and is_self_connected(sock):
                     raise ConnectionRefusedError(errno.ECONNREFUSED, strerror(errno.ECONNREFUSED))
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 # If the client has set keepalive, its settings are kept.
