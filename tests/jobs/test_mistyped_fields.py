@@ -23,12 +23,18 @@ MISTYPED = {
             "pay:[order_id]",
             "pay:%(order_id)s",
             "pay:%s",
+            "pay:#id",
+            "pay:#p0",
+            "pay#order_id",
+            "{{order_id}}",
             "pay:order_id",
             "pay:{user}:#order_id",
             b"pay:{order_id}",
         ),
         "{order_id}",
     ),
+    "pay:{{user}}": "{user}",
+    "pay:user.id": "{user.id}",
     "pay:#user.id": "{user.id}",
     "pay:#self.account": "{self.account}",
 }
@@ -41,6 +47,14 @@ CORRECT = [
     "pay:{user[order_id]}",
     "{{user}}:{user.id}",
     "{{shop}}:report",
+    "{{user}}:{order_id}",
+    "{{db}}:flush",
+    b"{db}:flush",
+    "[db] migrate",
+    "backup (db)",
+    "mail:ops@db.example",
+    "Billing#user",
+    "order_id-generator",
     "daily-report",
     "migrate:db",
     "backfill:customer_id",
@@ -93,6 +107,21 @@ def test_correct_name_gets_no_warning(warnings_for):
 def test_mistyped_placeholder_for_an_undeclared_keyword_gets_a_warning(valkey, caplog):
     redbolt.idempotent(valkey.url, "refund:#order_id")(lambda **fields: None)
     assert "write {order_id}," in caplog.text
+
+
+def test_rate_limiter_warns_of_a_field_that_it_keeps_as_text(valkey, caplog):
+    redbolt.RateLimiter(valkey.url, "api:{shop}", "5/s")(pay)
+    assert not caplog.text
+    redbolt.RateLimiter(valkey.url, "api:{orderId}", "5/s")(pay)
+    assert "write {order_id}," in caplog.text
+
+
+def test_callable_with_an_invalid_signature_can_be_decorated(valkey):
+    def proxy():
+        return "called"
+
+    proxy.__signature__ = object()
+    assert redbolt.RateLimiter(valkey.url, "proxy", "5/s")(proxy)() == "called"
 
 
 def test_name_with_a_warning_keeps_its_stored_result(valkey):

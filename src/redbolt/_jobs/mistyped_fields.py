@@ -15,18 +15,19 @@ from redbolt._jobs.naming import LockName, call_signature
 __all__ = ["warn_of_mistyped_field"]
 
 _FIELD_OR_ESCAPE: Final = r"\{\{|\{(?P<root>\w+)[^{}]*\}"
-_FULL_WIDTH_BRACE: Final = "\uff5b"
-# The characters that open a placeholder in other template languages, and their full-width forms.
-_MARKERS: Final = f"{{#$%@<[({_FULL_WIDTH_BRACE}\uff03\uff04\uff08\uff1c\uff3b\u300a\u300c\u300e\u3010"
-_WORD: Final = rf"(?P<marker>[{re.escape(_MARKERS)}]?) ?(?P<word>\w+)(?P<attributes>(?:\.\w+)*)"
-_ID_NAME: Final = r"(?:^|_)id$|I[dD]$"
+# What opens a placeholder in other template languages, or with a Chinese or Japanese input method. Braces at
+# the start of a name are usually a hash tag.
+_OPENER: Final = r"\uff5b|%\(|(?<!\w)[#$\uff03\uff04]|(?<=.)[{<\uff1c\u300a\u3010]"
+_WORD: Final = rf"(?P<opener>{_OPENER})? ?(?P<word>\w+)(?P<attributes>(?:\.\w+)*)(?P<hyphen>-?)"
+_POSITIONAL: Final = r"%[sd]\b|\{0?\}|#[ap]\d\b|#args\b"
+_ID_NAME: Final = r"(?:^|[_.])id$|[a-z]I[dD]$"
 
 
 def warn_of_mistyped_field(name: LockName, function: Callable[..., Any]) -> None:
     """Warn if ``name`` seems to refer to an argument of ``function``, but not as ``{parameter}``."""
     if not isinstance(name, (str, bytes)):
         return
-    with suppress(ValueError):  # some built-in functions have no signature
+    with suppress(Exception):  # built-in functions and proxies may have no signature
         parameters = call_signature(function).parameters.values()
         named = tuple(each.name for each in parameters if each.name not in ("self", "cls"))
         _warn(name, named, any(each.kind is Parameter.VAR_KEYWORD for each in parameters))
@@ -47,20 +48,21 @@ def _warn(name: str | bytes, parameters: tuple[str, ...], takes_any_keyword: boo
 def _intended_field(template: str, parameters: tuple[str, ...], takes_any_keyword: bool) -> str | None:
     """Return the field that the literal text of a template seems to stand for, or None."""
     filled = {match["root"] for match in re.finditer(_FIELD_OR_ESCAPE, template)} - {None}
-    literal = re.sub(_FIELD_OR_ESCAPE, lambda match: ":" if match["root"] else "{", template)
+    if not takes_any_keyword:  # a rate limiter keeps any other field as text
+        filled &= {*parameters, "self", "cls"}
+    literal = re.sub(_FIELD_OR_ESCAPE, lambda match: ":" if match["root"] in filled else match[0], template)
     unused = {_folded(parameter): parameter for parameter in parameters if parameter not in filled}
+    first_unused = next(iter(unused.values()), None)
 
-    for marker, word, attributes in re.findall(_WORD, literal):
-        parameter = unused.get(_folded(word))
+    for opener, word, attributes, hyphen in re.findall(_WORD, literal.replace("{{", "{")):
         # A plain word may equal a parameter by chance, as in "migrate:db", so it counts only if it is an ID.
-        is_missing_id = not filled and re.search(_ID_NAME, word)
-        if parameter and (marker or is_missing_id):
+        is_missing_id = not filled and not hyphen and re.search(_ID_NAME, word + attributes)
+        parameter = "self" if word == "self" and attributes else unused.get(_folded(word))
+        if parameter and (opener or is_missing_id):
             return f"{parameter}{attributes}"
-        if marker and ((word == "self" and attributes) or (takes_any_keyword and is_missing_id)):
-            return f"{word}{attributes}"
-        if unused and (marker == _FULL_WIDTH_BRACE or marker + word in ("%s", "%d")):
-            return next(iter(unused.values()))
-    return None
+        if opener == "\uff5b" or (opener and is_missing_id):
+            return word if takes_any_keyword else first_unused
+    return first_unused if not filled and re.search(_POSITIONAL, literal) else None
 
 
 def _folded(identifier: str) -> str:
