@@ -155,3 +155,27 @@ def test_unusual_password_is_kept(password):
 def test_jdbc_url_is_refused_with_the_form_that_works(kind, show):
     with pytest.raises((ValueError, click.UsageError), match=f"remove jdbc:.* {kind}://user"):
         show(f"jdbc:{kind}://127.0.0.1:7001/shop?useSSL=false")
+
+
+@pytest.mark.parametrize("url", ["unix://:a@/run/a:b@c.sock", "postgresql://a%EF%BC%9Ab:c@127.0.0.1/shop"])
+def test_valid_url_that_resembles_a_slip_is_accepted(url, caplog):
+    assert shown_by_library(url)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("scheme", ["zk", "sentinel", "mysql", "postgresql"])
+def test_invisible_character_in_a_path_gets_a_warning(scheme, caplog):
+    shown_by_library(f"{scheme}://127.0.0.1:7001/invisible\u200b")
+    assert "U+200B" in caplog.text
+
+
+def test_url_in_place_of_a_host_or_a_command_is_refused_without_its_password(valkey):
+    url = f"redis://:{SECRET}@127.0.0.1:{valkey.port}"
+    with pytest.raises(ValueError, match=r"use Node.from_url\(url\)$"):
+        redbolt.Node(url)
+
+    for arguments in (["run", "job", url, "--", "true"], ["doctor", "redis://:", SECRET, "@127.0.0.1"]):
+        result = CliRunner(env={"REDBOLT_NODE": valkey.url}).invoke(cli, arguments)
+        assert result.exit_code == 2
+        assert "--node" in result.output
+        assert SECRET not in result.output

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -43,9 +44,12 @@ def _masking(arguments: Sequence[str]) -> Iterator[None]:
                 message = message.replace(text, "***").replace(repr(text), "***")
         if message != error.format_message():
             advice = "give a server's URL as one argument after the subcommand, as in --node 'URL'"
+            message = re.sub(
+                r"(?s)(extra arguments) \(.*", r"\1", message
+            )  # spaces may have split a password
             raise click.UsageError(f"{message} ({advice})", error.ctx) from None
         raise
 
 
 def _may_have_password(text: str) -> bool:
-    return "@" in text[1:] or "password=" in text or ("/" in text and (":" in text or "passw" in text))
+    return "@" in text or "password=" in text or "//" in text or ("/" in text and "passw" in text)

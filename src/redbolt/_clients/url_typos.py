@@ -7,6 +7,8 @@ import unicodedata
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from redbolt._base.log import warn_once
+
 __all__ = ["fold_to_ascii", "options_may_be_secret", "parse_or_explain"]
 
 T = TypeVar("T")
@@ -16,7 +18,7 @@ _LOOKALIKES: Final = {
     "\u3001": ",", "\u3002": ".", "\u2013": "-", "\u2014": "-", "\u2018": "'", "\u2019": "'", "\u201c": '"',
     "\u201d": '"', "\u2236": ":", "\u3010": "[", "\u3011": "]",
 }  # fmt: skip
-_PASSWORD_OPTION: Final = r"(?i:passw(?:or)?d)\s?[=\uff1d]"
+_PASSWORD_OPTION: Final = r"(?i:passw(?:or)?d|[&;,]pwd|[&;,]auth)\s?[=\uff1d]"
 _PASSWORDS: Final = rf"^[^/]*//[^:]*:(.*)@|{_PASSWORD_OPTION}([^&]*)"
 
 
@@ -44,16 +46,25 @@ def parse_or_explain(parse: Callable[[str], T], url: str) -> T:
         ValueError: the URL is invalid.
     """
     try:
-        return _parse(parse, url)
+        parsed = _parse(parse, url)
     except ValueError as error:
         corrected, character = _correct(url)
         if not character or _error_of(parse, corrected) == str(error):
             raise
+    else:
+        character = _correct(url)[1]
+        if character and not _ascii_form(character):  # it may be part of a path, and so select other locks
+            warn_once(f"a server URL has the invisible character {_name_of(character)}: remove it")
+        return parsed
 
-    name = f"U+{ord(character):04X} ({unicodedata.name(character, 'unnamed').lower()})"
+    name = _name_of(character)
     if replacement := _ascii_form(character).strip():
         raise ValueError(f"invalid server URL: it has the character {name}; type an ASCII {replacement!r}")
     raise ValueError(f"invalid server URL: it has the invisible character {name}; remove it")
+
+
+def _name_of(character: str) -> str:
+    return f"U+{ord(character):04X} ({unicodedata.name(character, 'unnamed').lower()})"
 
 
 def _parse(parse: Callable[[str], T], url: str) -> T:
@@ -79,7 +90,8 @@ def _has_misplaced_password(url: str) -> bool:
     shown = [address, *(value for name, _, value in options if "passw" not in name)]
     if any(re.search(_PASSWORD_OPTION, text) for text in shown):
         return True
-    return any("@" in part.partition(":")[2] for part in fold_to_ascii(address).split("/"))
+    first_segment = fold_to_ascii(address).lstrip("/").partition("/")[0]
+    return "@" in first_segment.partition(":")[2]
 
 
 def _error_of(parse: Callable[[str], object], url: str) -> str:
@@ -92,6 +104,9 @@ def _error_of(parse: Callable[[str], object], url: str) -> str:
 
 def _correct(url: str) -> tuple[str, str]:
     """Fold a URL to ASCII, except for its passwords. Return it, and the first character that has changed."""
+    if url.isascii():
+        return url, ""
+
     forms = [_ascii_form(character) for character in url]
     aligned = "".join(form or " " for form in forms)
     for match in re.finditer(_PASSWORDS, aligned, re.DOTALL):

@@ -151,7 +151,8 @@ def _parse_url(url: str, schema: str | None) -> Address:
 
     kind = "postgresql" if url[0] in "pP" else "mysql"
     settings = _dialect(kind).read_url(url)
-    if "\uff1a" in settings.get("host", "") + settings.get("user", ""):
+    user_and_password = "" if settings.get("password") else settings.get("user", "")
+    if "\uff1a" in settings.get("host", "") + user_and_password:
         raise ValueError(f"a database URL must have the form {_EXAMPLE_URLS}")
 
     key = f"{kind} {settings} {schema!r}"

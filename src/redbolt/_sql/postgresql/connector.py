@@ -27,7 +27,8 @@ _CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 # Connection errors have no SQLSTATE, so permanent failures are recognised by their message.
 _PERMANENT_ERROR_PATTERN: Final = (
     "password|authentication failed|does not exist|pg_hba|permission denied (for|to)|not permitted|no such "
-    "(database|user)|certificate|private key|not support SSL|rejected SSL|invalid .* value|unsupported startup"
+    "(database|user)|certificate|private key|not support SSL|rejected SSL"
+    "|invalid .* value|unsupported startup"
 )
 
 
