@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 
 from bench.arguments import COMMANDS_WITH_OWN_OPTIONS, parse_arguments
+from bench.harness.interrupts import run_and_exit
 
 REQUIREMENTS = {
     "redbolt": ".",
@@ -39,7 +40,4 @@ def main(argv: Sequence[str]) -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main(sys.argv[1:]))
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_and_exit(lambda: main(sys.argv[1:]))

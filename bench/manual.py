@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness import environments
+from bench.harness.interrupts import run_and_exit, was_terminated
 from bench.harness.report import draw
 from bench.overview import readme_figures
 from bench.switch.client_types import MIGRATION_PATHS
@@ -88,7 +89,12 @@ Cells = Sequence[str]
 
 
 def stop(benchmark: subprocess.Popen[bytes]) -> None:
-    """Let a benchmark stop its helpers after Ctrl-C. Forward the signal if only this process received it."""
+    """Let a benchmark stop its helpers after a signal. Forward it in case only this process received it."""
+    if was_terminated():
+        benchmark.terminate()  # it ignores a second SIGTERM
+        benchmark.wait()
+        return
+
     try:
         benchmark.wait(timeout=10)
     except subprocess.TimeoutExpired:
@@ -365,7 +371,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_and_exit(main)

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from operator import methodcaller
@@ -31,12 +31,13 @@ CallWorkers = Callable[[methodcaller, float], list[Any]]
 
 def _serve_requests(shop: object, pipe: Connection) -> None:
     """Answer each request with its result, or with the text of its error."""
-    for request in iter(pipe.recv, None):
-        try:
-            reply = request(shop)
-        except Exception as error:
-            reply = f"{type(error).__name__}: {error}"
-        pipe.send(reply)
+    with suppress(EOFError, ConnectionError):  # the parent was killed
+        for request in iter(pipe.recv, None):
+            try:
+                reply = request(shop)
+            except Exception as error:
+                reply = f"{type(error).__name__}: {error}"
+            pipe.send(reply)
 
 
 def start(stack: ExitStack, shops: Sequence[object]) -> CallWorkers:
