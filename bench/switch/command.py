@@ -1,4 +1,4 @@
-"""``python -m bench switch``: measures each migration path from redis-py's lock, in about two minutes."""
+"""``python -m bench switch``: measures each migration path from redis-py's lock, in about three minutes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from bench.harness.cpu_pinning import CpuPinning, can_pin
 from bench.harness.delay import start_delay_proxy
 from bench.harness.report import Progress
 from bench.harness.runner import Plan
-from bench.switch import client_types, contended, unconfirmed_release
+from bench.switch import client_types, contended, mixed_fleet, unconfirmed_release
 from redbolt.local import LocalNodes
 
 ADDED_RTT = 0.0005  # the added round-trip time in seconds
@@ -27,7 +27,7 @@ CONTENDED_ROWS = contended.REDIS_PY, contended.INSTALLED, contended.COMPAT, cont
 
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench switch", description=__doc__)
-    parser.add_argument("--only", choices=("clients", "busy", "release"), help="run only this table")
+    parser.add_argument("--only", choices=("clients", "busy", "fleet", "release"), help="run only this table")
     parser.add_argument("--passes", type=int, default=2, metavar="N", help="number of passes; default: 2")
     parser.add_argument(
         "--seconds",
@@ -70,6 +70,19 @@ def wait_time_table(waits: dict[str, contended.Waits]) -> Table:
     return table
 
 
+def mixed_fleet_table(sales: dict[mixed_fleet.Fleet, mixed_fleet.Sales]) -> Table:
+    title = (
+        f"Saturated lock: 1 unmigrated and {mixed_fleet.MIGRATED_PROCESSES} migrated processes, "
+        f"{mixed_fleet.THREADS} threads each, {mixed_fleet.HOLD * 1000:g} ms holds, "
+        f"+{ADDED_RTT * 1000} ms RTT"
+    )
+    caption = "Share: an unmigrated thread's sales divided by a migrated thread's."
+    table = Table("unmigrated", "migrated", "total sales/s", "share", title=title, caption=caption, box=None)
+    for fleet, each in sales.items():
+        table.add_row(*fleet, f"{each.rate:.0f}", f"{each.share:.0%}")
+    return table
+
+
 def release_mode_table(times: dict[str, float]) -> Table:
     title = f"Uncontended lock, +{ADDED_RTT * 1000} ms RTT"
     table = Table("lock", "microseconds", "speed", title=title, box=None)
@@ -107,6 +120,14 @@ def main(argv: Sequence[str]) -> int:
             progress.end()
             figures["busy"] = {row: each._asdict() for row, each in waits.items()}
             console.print(wait_time_table(waits))
+
+        if args.only in (None, "fleet"):
+            [url] = start_delay_proxy(stack, ADDED_RTT, [str(node.port)])
+            progress = Progress(len(mixed_fleet.FLEETS) * args.passes)
+            sales = mixed_fleet.measure(url, args.passes, args.seconds, progress.step)
+            progress.end()
+            figures["fleet"] = [fleet._asdict() | each._asdict() for fleet, each in sales.items()]
+            console.print(mixed_fleet_table(sales))
 
         if args.only in (None, "release"):
             urls = start_delay_proxy(stack, ADDED_RTT, [str(each.port) for each in nodes])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import chain, pairwise
@@ -18,7 +18,7 @@ from bench.workers.pools import start
 from bench.workers.results import failed_row, measured_row
 from bench.workers.shop import PEER, REDIS_PY, Hold, Shop
 
-__all__ = ["LOADS", "SaturatedLock"]
+__all__ = ["LOADS", "SaturatedLock", "verify_exclusion"]
 
 REDBOLT_ROWS = "Lock", "ReentrantLock"
 WARM_UP = 0.7  # seconds of contention before each slice
@@ -65,14 +65,19 @@ class SliceFigures(NamedTuple):
     share: float
 
 
+def verify_exclusion(holds: Iterable[Hold]) -> None:
+    """Raise RuntimeError if two holds overlap."""
+    ordered = sorted(holds, key=lambda hold: hold.entered)
+    if any(later.entered < earlier.exited for earlier, later in pairwise(ordered)):
+        raise RuntimeError("two buyers held the lock at once")
+
+
 def slice_figures(buyers: Sequence[Sequence[Hold]], begin: float, end: float) -> SliceFigures:
     """Return the figures from ``begin`` to ``end``, given the holds of each buyer. Raise RuntimeError if two
     holds overlap.
     """
     holds = [*chain(*buyers)]
-    ordered = sorted(holds, key=lambda hold: hold.entered)
-    if any(later.entered < earlier.exited for earlier, later in pairwise(ordered)):
-        raise RuntimeError("two buyers held the lock at once")
+    verify_exclusion(holds)
 
     sales = [sum(begin <= hold.entered < end for hold in own) for own in buyers]
     rate = sum(sales) / (end - begin)
