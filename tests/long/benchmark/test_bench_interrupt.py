@@ -1,4 +1,4 @@
-"""Ctrl-C stops a benchmark and all its helper processes quietly."""
+"""Ctrl-C and SIGTERM stop a benchmark and all its helper processes quietly."""
 
 import os
 import shutil
@@ -25,10 +25,7 @@ MANUAL = """
 import pathlib, sys
 from bench import manual
 manual.FOLDER = pathlib.Path(sys.argv[1])
-try:
-    manual.measure("overview", trial=False)
-except KeyboardInterrupt:
-    sys.exit(130)
+manual.run_and_exit(lambda: manual.measure("overview", trial=False))
 """
 
 
@@ -75,27 +72,31 @@ def running(code, arguments, helper, count=1):
                 os.killpg(bench.pid, signal.SIGKILL)
 
 
-def assert_stops_quietly(bench, helpers):
+def assert_stops_quietly(bench, helpers, status=130):
     _, errors = bench.communicate(timeout=60 * SLACK)
 
-    assert "Traceback" not in errors
-    assert "KeyboardInterrupt" not in errors
-    assert bench.returncode == 130
+    assert [line for line in errors.splitlines() if not line.startswith("bench: ")] == []
+    assert bench.returncode == status
     eventually(lambda: not any(proc_file(pid, "cmdline") for pid in helpers), what="all helpers have ended")
 
 
-@pytest.mark.parametrize(
+with_each_helper = pytest.mark.parametrize(
     ("options", "helper", "count"),
     [
         pytest.param("overview", "bench.harness.delay", 1, id="proxy"),
         pytest.param("overview --rows sales", "forkserver", 1, id="fork-server"),
         pytest.param("overview --rows sales", "forkserver", 3, id="workers"),
+        pytest.param("switch --only fleet", "forkserver", 5, id="threaded-workers"),
         pytest.param("workers --rows gunicorn", "--preload", 1, id="gunicorn"),
+        pytest.param("workers --rows gunicorn", "--preload", 5, id="gunicorn-workers"),
         pytest.param(
             "instructions --rows ^server:.hot", "contenders", 3, id="contenders", marks=needs_valgrind
         ),
     ],
 )
+
+
+@with_each_helper
 def test_ctrl_c_exits_with_130_and_leaves_no_traceback_or_process(options, helper, count):
     with running(BENCH, options.split(), helper, count) as (bench, helpers):
         os.killpg(bench.pid, signal.SIGINT)
@@ -103,12 +104,25 @@ def test_ctrl_c_exits_with_130_and_leaves_no_traceback_or_process(options, helpe
         assert_stops_quietly(bench, helpers)
 
 
-@pytest.mark.peers
-def test_sigint_to_bench_manual_alone_stops_its_running_benchmark(tmp_path):
-    with running(MANUAL, [tmp_path], "bench.harness.delay") as (manual, helpers):
-        manual.send_signal(signal.SIGINT)
+@with_each_helper
+@pytest.mark.parametrize(
+    "senders", [[os.kill], [os.killpg], [os.kill, os.killpg]], ids=["process", "group", "both"]
+)
+def test_sigterm_exits_with_143_and_leaves_no_traceback_or_process(senders, options, helper, count):
+    with running(BENCH, options.split(), helper, count) as (bench, helpers):
+        for send in senders:
+            send(bench.pid, signal.SIGTERM)
 
-        assert_stops_quietly(manual, helpers)
+        assert_stops_quietly(bench, helpers, 143)
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
+def test_signal_to_bench_manual_alone_stops_its_running_benchmark(number, tmp_path):
+    with running(MANUAL, [tmp_path], "bench.harness.delay") as (manual, helpers):
+        manual.send_signal(number)
+
+        assert_stops_quietly(manual, helpers, 128 + number)
     assert not (tmp_path / "overview.part").exists(), "the benchmark ran to its end"
 
 
