@@ -1,4 +1,4 @@
-"""``python -m bench.manual``: measures and rewrites the figures in docs/performance.md and the READMEs."""
+"""``python -m bench.manual``: measures and rewrites the figures in the manual and the READMEs."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ ARGUMENTS_BY_RUN = {
     **dict.fromkeys(OVERVIEWS, "overview"),
     "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
     "switch": "switch --only clients",
+    "fleet": "switch --only fleet",
     "usage": "usage",
     "sales": "sales",
     "peers": f"--peers --cycles 300 {PLAN}",
@@ -57,7 +58,7 @@ OMITTED_ROWS = re.compile(
 PLAIN_LOCK = "with Lock(client, name)"
 NATIVE_LOCK, NATIVE_REDLOCK = "redbolt Lock, native", "redbolt RedLock, native"
 PLAIN_CONNECTION = "redbolt, plain, to the same primary"
-VS_LOCK = "time vs. a plain `Lock`"
+VS_LOCK = "speed vs. a plain `Lock`"
 RAW_STATEMENTS_ROW = "two bare statements"
 SQL_ROW_LABELS = {
     RAW_STATEMENTS_ROW: "the two statements alone, by the same driver",
@@ -82,7 +83,9 @@ SERVER_ROW_LABELS = {
 METHOD_PARAGRAPH = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
 """The paragraph that says when and where the figures were measured."""
 READMES = "README.md", "README.zh-CN.md"
-PERFORMANCE = "docs/performance.md"
+PERFORMANCE, COMPAT = "docs/performance.md", "docs/compat.md"
+FLEET_TABLE = re.compile(r"^\| unmigrated \|.*\n(?:\|.*\n)+", re.MULTILINE)
+PANELS_BY_PLOT = {"overview.svg": readme_figures.PANELS, "headline.svg": readme_figures.README_PANELS}
 
 Rows = Mapping[str, Mapping[str, Any]]
 Cells = Sequence[str]
@@ -140,41 +143,47 @@ def rows(run: str, title: str) -> Rows:
     return {row["row"]: row for row in scenario["rows"]}
 
 
-def markdown(head: Cells, body: Iterable[Cells]) -> str:
-    rule = "|---" + "|---:" * (len(head) - 1) + "|"
+def markdown(head: Cells, body: Iterable[Cells], text_columns: int = 1) -> str:
+    rule = "|---" * text_columns + "|---:" * (len(head) - text_columns) + "|"
     first, *others = (f"| {' | '.join(cells)} |" for cells in (head, *body))
     return "\n".join([first, rule, *others, ""])
 
 
-def times_table(title: str, all_rows: Rows) -> str:
-    """Return a table of median durations."""
-    return markdown((title, "µs"), ((name, f"{row['p50_us']:,.0f}") for name, row in all_rows.items()))
+def rate(row: Mapping[str, Any], figure: str = "p50_us") -> int:
+    """Return a row's sales or calls per second. Tables show no times, so that higher is always better."""
+    return round(float(row[figure] if figure == "sales" else 1e6 / row[figure]))
 
 
-def relative_times(head: Cells, all_rows: Rows, reference: str, exclude_pattern: str = "^$") -> str:
-    """Return a table of durations as multiples of the row ``reference``, which the overview already
-    measures.
-    """
+def format_ratio(ratio: float) -> str:
+    """Return a ratio with at least two significant digits."""
+    return f"{ratio:.1f}" if ratio >= 1 else f"{ratio:#.2g}"
+
+
+def rates_table(title: str, all_rows: Rows) -> str:
+    """Return a table of calls per second."""
+    return markdown((title, "calls per second"), ((name, f"{rate(row):,}") for name, row in all_rows.items()))
+
+
+def relative_speeds(head: Cells, all_rows: Rows, reference: str, exclude_pattern: str = "^$") -> str:
+    """Return a table of speeds as multiples of the row ``reference``, which the overview measures."""
     shown = {
         name: row
         for name, row in all_rows.items()
         if name != reference and not re.search(exclude_pattern, name)
     }
-    return markdown(
-        head, ((name, f"{row['p50_us'] / all_rows[reference]['p50_us']:.1f}") for name, row in shown.items())
-    )
+    reference_us = all_rows[reference]["p50_us"]
+    return markdown(head, ((name, format_ratio(reference_us / row["p50_us"])) for name, row in shown.items()))
 
 
 def speeds(head: Cells, shown: Rows, all_rows: Rows, figure: str) -> str:
-    """Return a table with each shown row's ``figure`` value, and its speedup over its reference row."""
+    """Return a table with each shown row's rate, and its speedup over its reference row."""
 
     def speed(row: Mapping[str, Any]) -> str:
         if "peer" not in row:
             return ""
-        ratio = round(row[figure]) / round(all_rows[row["peer"]][figure])
-        return f"{ratio if figure == 'sales' else 1 / ratio:.1f}"
+        return format_ratio(rate(row, figure) / rate(all_rows[row["peer"]], figure))
 
-    return markdown(head, ((name, f"{row[figure]:,.0f}", speed(row)) for name, row in shown.items()))
+    return markdown(head, ((name, f"{rate(row, figure):,}", speed(row)) for name, row in shown.items()))
 
 
 def usage_tables() -> Iterator[str]:
@@ -186,10 +195,10 @@ def usage_tables() -> Iterator[str]:
     shown = {name: row for name, row in all_rows.items() if not OMITTED_ROWS.search(name)}
     plain_peer = all_rows[PLAIN_LOCK]["peer"]
     variants = {name: row for name, row in shown.items() if row.get("peer") == plain_peer}
-    yield relative_times(("a new lock each time", VS_LOCK), variants, PLAIN_LOCK)
+    yield relative_speeds(("a new lock each time", VS_LOCK), variants, PLAIN_LOCK)
 
     others = {name: row for name, row in shown.items() if name not in {*variants, plain_peer, "C baseline"}}
-    yield speeds(("other uses", "µs", "speed vs. redis-py"), others, all_rows, "p50_us")
+    yield speeds(("other uses", "calls per second", "speed vs. redis-py"), others, all_rows, "p50_us")
 
 
 def workers() -> str:
@@ -208,11 +217,14 @@ def saturated() -> str:
     """Return the table of throughput and wait times for threaded workers on a saturated lock."""
     loads = [f"{load.buyers}, {load.hold * 1000:g} ms holds" for load in LOADS]
     columns = [rows("saturated", load) for load in loads]
-    body = (
-        (name, *("{sales:,.0f} ({tail:.1f}; {share:.2f})".format(**column[name]) for column in columns))
-        for name in columns[0]
-    )
-    return markdown(("sales per second (p99 wait vs. a perfect queue; fairness)", *loads), body)
+
+    def cell(row: Mapping[str, Any]) -> str:
+        # In a trial run, a slice can end without a sale.
+        tail_speed = format_ratio(1 / row["tail"]) if row["tail"] else "n/a"
+        return f"{row['sales']:,.0f} ({row['share']:.0%}; {tail_speed})"
+
+    body = ((name, *(cell(column[name]) for column in columns)) for name in columns[0])
+    return markdown(("sales per second (fairness; tail speed)", *loads), body)
 
 
 def lock_types() -> str:
@@ -221,49 +233,60 @@ def lock_types() -> str:
     body = []
     for name, row in all_rows.items():
         if "speed_redisson" in row:
-            ours = round(row["p50_us"])
-            theirs = round(all_rows[row["peer"]]["p50_us"])
+            ours, theirs = rate(row), rate(all_rows[row["peer"]])
             label = name.removeprefix("redbolt ").removesuffix(", native")
-            body.append((label, f"{ours:,}", f"{theirs:,}", f"{theirs / ours:.1f}"))
-    return markdown(("type", "redbolt, µs", "Redisson, µs", "speed vs. Redisson"), body)
+            body.append((label, f"{ours:,}", f"{theirs:,}", format_ratio(ours / theirs)))
+    return markdown(("calls per second", "redbolt", "Redisson", "speed vs. Redisson"), body)
 
 
 def migration_table() -> str:
     """Return the table of migration paths, for the clients that ``make bench`` does not measure."""
     paths = (path if " " in path else f"`{path}`" for path in MIGRATION_PATHS)
     body = (
-        (kind, *(f"{row[path]:.1f}" if path in row else "" for path in MIGRATION_PATHS))
+        (kind, *(format_ratio(row[path]) if path in row else "" for path in MIGRATION_PATHS))
         for kind, row in read("switch")["clients"].items()
         if kind != "plain"
     )
     return markdown(("speed vs. redis-py on the same client", *paths), body)
 
 
+def fleet_table() -> str:
+    """Return the table of docs/compat.md: how migrated and unmigrated processes share a saturated lock."""
+
+    def label(lock: str) -> str:
+        return ", ".join(part if part == "redis-py" else f"`{part}`" for part in lock.split(", "))
+
+    fleets = read("fleet")["fleet"]
+    body = ((label(row["unmigrated"]), label(row["migrated"]), f"{row['share']:.0%}") for row in fleets)
+    return markdown(("unmigrated", "migrated", "share"), body, text_columns=2)
+
+
 def server_costs() -> str:
-    """Return the table of server CPU instructions per sale."""
+    """Return the table of sales per million CPU instructions of the server."""
     counted = read("server")["rows"]
     costs = {
         label: round(counted[f"server: {name}"]["instructions"], -3)
         for name, label in SERVER_ROW_LABELS.items()
     }
     reference = costs[LUA_WITH_ID]
-    body = ((label, f"{cost:,}", f"{cost / reference:.1f}") for label, cost in costs.items())
-    return markdown(("one sale", "instructions", "cost vs. the script with an order id"), body)
+    body = ((label, f"{1e6 / cost:.1f}", format_ratio(reference / cost)) for label, cost in costs.items())
+    head = "kind of sale", "sales per million instructions", "speed vs. the script with an order id"
+    return markdown(head, body)
 
 
 def databases() -> str:
-    """Return the table of SQL lock timings. A cell is empty if that lock did not run on that database."""
+    """Return the table of SQL lock speeds. A cell is empty if that lock did not run on that database."""
 
     def cell(column: Rows, name: str) -> str:
         if name not in column:
             return ""
-        took = round(column[name]["p50_us"])
-        return f"{took:,} ({took / round(column[RAW_STATEMENTS_ROW]['p50_us']):.1f})"
+        calls = rate(column[name])
+        return f"{calls:,} ({format_ratio(calls / rate(column[RAW_STATEMENTS_ROW]))})"
 
     servers = "PostgreSQL", "MariaDB"
     columns = [rows("sql", server) for server in servers]
     body = ((label, *(cell(column, name) for column in columns)) for name, label in SQL_ROW_LABELS.items())
-    return markdown(("µs (time vs. the statements alone)", *servers), body)
+    return markdown(("calls per second (speed vs. the statements alone)", *servers), body)
 
 
 def tables() -> Iterator[str]:
@@ -276,17 +299,17 @@ def tables() -> Iterator[str]:
     sales = rows("sales", "100")
     shown = {name: row for name, row in sales.items() if "kept" not in name}
     yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
-    yield times_table("a granted call", rows("usage", "a granted call"))
-    yield relative_times(
+    yield rates_table("a granted call", rows("usage", "a granted call"))
+    yield relative_speeds(
         ("one server", VS_LOCK), rows("peers", "one node"), NATIVE_LOCK, "eentrant|compat|^redis-py|^C "
     )
-    yield relative_times(
-        ("five servers", "time vs. `RedLock`"), rows("peers", "5 nodes"), NATIVE_REDLOCK, "^redlock-py|^C "
+    yield relative_speeds(
+        ("five servers", "speed vs. `RedLock`"), rows("peers", "5 nodes"), NATIVE_REDLOCK, "^redlock-py|^C "
     )
     yield lock_types()
-    yield relative_times(("lock", VS_LOCK), rows("zookeeper", "where"), NATIVE_LOCK, "RedLock")
+    yield relative_speeds(("lock", VS_LOCK), rows("zookeeper", "where"), NATIVE_LOCK, "RedLock")
     yield databases()
-    yield relative_times(("connection", VS_LOCK), rows("ways", "ways"), PLAIN_CONNECTION, "plain")
+    yield relative_speeds(("connection", VS_LOCK), rows("ways", "ways"), PLAIN_CONNECTION, "plain")
 
 
 def is_optimised() -> bool:
@@ -330,10 +353,13 @@ def performance(page: str, only_overview: bool) -> str:
 
 
 def write_pages(into: Path, only_overview: bool = False) -> None:
-    """Write docs/performance.md and the READMEs, with updated figures, under the folder ``into``."""
-    old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE)}
+    """Write the manual's pages and the READMEs, with updated figures, under the folder ``into``."""
+    old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, COMPAT)}
     new = {name: readme_figures.with_figures(old[name], overview()) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
+    if not only_overview:
+        [old_table] = FLEET_TABLE.findall(old[COMPAT])
+        new[COMPAT] = old[COMPAT].replace(old_table, fleet_table())
 
     (into / "docs").mkdir(exist_ok=True)
     for name, text in new.items():
@@ -341,10 +367,11 @@ def write_pages(into: Path, only_overview: bool = False) -> None:
 
 
 def write_plots(into: Path) -> None:
-    """Draw the overview plot, and copy all plots from this run to the docs folder under ``into``."""
+    """Draw the overview plots, and copy all plots from this run to the docs folder under ``into``."""
     results = overview()
-    picture = {**results["head"], "bars": readme_figures.panels(results)}
-    draw(environments.python("matplotlib"), picture, FOLDER / "overview.svg")
+    for name, panels in PANELS_BY_PLOT.items():
+        picture = {**results["head"], "bars": readme_figures.panels(results, panels)}
+        draw(environments.python("matplotlib"), picture, FOLDER / name)
     for plot in FOLDER.glob("*.svg"):
         shutil.copy(plot, into / "docs")
 

@@ -147,7 +147,7 @@ def latency_figure(data: dict[str, Any]) -> Any:
         figure.text(0.025, 1 - inches / total, text, va="top", **style)
 
     add_text("Time to acquire and release an uncontended lock", 0.2, size=14, weight="bold")
-    add_text(f"Further left is faster. Measured on {machine(data)}.", 0.55, color=MUTED_COLOUR)
+    add_text(f"Further left is faster (log scale). Measured on {machine(data)}.", 0.55, color=MUTED_COLOUR)
     legend = (
         "The shapes show how often each duration occurred. Thick line: median. Bar: 99th percentile. "
         "Dot: 99.9th.\nThe C baseline is a program that sends the same commands and does nothing else."
@@ -165,15 +165,15 @@ def sales_figure(data: dict[str, Any]) -> Any:
         workers, sales, shares = zip(*data["curves"][row], strict=True)
         speed.plot(workers, sales, marker=marker, color=colour, lw=1.6, label=row)
         fairness.plot(workers, shares, marker=marker, color=colour, lw=1.6)
-    speed.set_yscale("log")
+    speed.set(yscale="log", ylabel="sales per second (logarithmic scale)")
     speed.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     speed.yaxis.set_major_formatter("{x:,.0f}")
     fairness.set_ylim(-0.04, 1.04)
     fairness.yaxis.set_major_formatter("{x:.0%}")
-    titles = "Speed: sales per second", "Fairness: slowest worker ÷ fastest"
+    titles = "Speed", "Fairness: slowest worker ÷ fastest"
     for axes, title in zip((speed, fairness), titles, strict=True):
         axes.set_title(title, loc="left", size=10, weight="bold")
-        axes.set(xscale="log", xlabel="worker processes")
+        axes.set(xscale="log", xlabel="worker processes (logarithmic scale)")
         axes.set_xticks(sorted({point[0] for points in data["curves"].values() for point in points}))
         axes.xaxis.set_major_formatter("{x:.0f}")
         axes.minorticks_off()
@@ -231,7 +231,7 @@ def overview_figure(data: dict[str, Any]) -> Any:
     key = [Patch(color=COLOUR_BY_KIND[kind], label=name) for kind, name in names.items()]
     figure.legend(handles=key, loc="upper center", ncols=3, frameon=False, fontsize=10.5)
     foot = (
-        "Shorter is better, except for sales. A broken bar is truncated. +RTT: added round-trip time.\n"
+        "Shorter is better, except for sales. A broken bar is truncated. +RTT: round-trip time added by a local proxy.\n"
         f"Fair: sales of the slowest process ÷ those of the fastest. Measured on {machine(data)}."
     )
     add_text(foot, MARGIN, top + 0.2, size=8.5, color=MUTED_COLOUR, linespacing=1.5)

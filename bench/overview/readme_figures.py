@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-__all__ = ["MAX_BAR_RATIO", "PANELS", "SPEED_TABLE", "panels", "section", "with_figures"]
+__all__ = ["MAX_BAR_RATIO", "PANELS", "README_PANELS", "SPEED_TABLE", "panels", "section", "with_figures"]
 
 Results = Mapping[str, Any]
 
@@ -48,6 +48,13 @@ PANELS = (
     Panel(REDLOCK_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
     Panel(STOCK_SALES, "Sales without a lock, +0.5 ms RTT", "Per second, 16 processes; both use order ids"),
 )
+README_PANELS = tuple(
+    panel
+    for title in (REMOTE_LOCK, CONTENDED, LOCK_SALES, LOOPBACK_SALES)
+    for panel in PANELS
+    if panel.section == title
+)
+"""The README shows only a plain lock, which a newcomer starts with. docs/performance.md has all panels."""
 
 
 def section(results: Results, title: str) -> Mapping[str, Any]:
@@ -124,9 +131,9 @@ def _lock_sales_cells(results: Results, title: str, peer: str, ours: str) -> tup
     return f"{peer_sales} ({fairness[peer]})", f"{our_sales} ({fairness[ours]})", gain
 
 
-def panels(results: Results) -> list[dict[str, Any]]:
+def panels(results: Results, shown: Sequence[Panel] = PANELS) -> list[dict[str, Any]]:
     """Return the plot's panels in the input format of ``bench/harness/draw.py``."""
-    return [{"title": panel.title, "note": panel.note, "rows": _bars(results, panel)} for panel in PANELS]
+    return [{"title": panel.title, "note": panel.note, "rows": _bars(results, panel)} for panel in shown]
 
 
 def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:

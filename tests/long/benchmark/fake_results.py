@@ -55,7 +55,7 @@ def row(name, peer):
     )
     figures = {
         "row": name,
-        "p50_us": 10_100 if is_reference else 77_777,
+        "p50_us": 99 if is_reference else 1e6 / 77_777,
         "sales": 77_777,
         "share": 0.5,
         "tail": 1,
@@ -69,8 +69,9 @@ def write_results(folder):
     parts = {
         **dict.fromkeys(manual.OVERVIEWS, overview()),
         "switch": {"clients": {"plain": {"install()": 7.7}, "subclass": {"install()": 7.7}}},
+        "fleet": {"fleet": [{"unmigrated": "redis-py, sleep=0.005", "migrated": "Lock", "share": 0.77}]},
         "server": {
-            "rows": {f"server: {name}": {"instructions": 7_777_000} for name in manual.SERVER_ROW_LABELS}
+            "rows": {f"server: {name}": {"instructions": 130_000} for name in manual.SERVER_ROW_LABELS}
         },
     }
     for part, tables in ROWS.items():

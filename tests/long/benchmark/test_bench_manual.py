@@ -11,7 +11,7 @@ from bench import manual
 from bench.overview import readme_figures
 from tests.long.benchmark.fake_results import overview, write_results
 
-PAGES = *manual.READMES, manual.PERFORMANCE
+PAGES = *manual.READMES, manual.PERFORMANCE, manual.COMPAT
 RESULT_IN_PROSE = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
 """Matches a benchmark result that is stated in prose."""
 
@@ -23,7 +23,7 @@ def read(folder, page):
 def prose(text):
     """Return a page's text without the parts that a benchmark run rewrites."""
     if "## Method" not in text:
-        return readme_figures.SPEED_TABLE.sub("", text)
+        return readme_figures.SPEED_TABLE.sub("", manual.FLEET_TABLE.sub("", text))
     for part in manual.TABLE, manual.METHOD_PARAGRAPH:
         text = part.sub("", text)
     return text
@@ -66,6 +66,19 @@ def test_every_table_of_the_manual_gets_new_figures_and_keeps_its_headings(rewri
 
     assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
+
+
+def test_migration_guide_gets_the_figures_of_the_mixed_fleet(rewritten_folder):
+    [table] = manual.FLEET_TABLE.findall(read(rewritten_folder, manual.COMPAT))
+
+    assert table.splitlines()[2:] == ["| redis-py, `sleep=0.005` | `Lock` | 77% |"]
+
+
+@pytest.mark.parametrize(("tail", "speed"), [(1, "1.0"), (2, "0.50"), (100, "0.010"), (0, "n/a")])
+def test_saturated_table_shows_a_longer_wait_as_a_lower_speed(tail, speed, monkeypatch):
+    monkeypatch.setattr(manual, "rows", lambda *_: {"Lock": {"sales": 40, "share": 0.96, "tail": tail}})
+
+    assert f"| Lock | 40 (96%; {speed}) |" in manual.saturated()
 
 
 def test_workers_table_takes_every_cell_from_the_workers_run(folder):
@@ -119,11 +132,13 @@ def test_rewriting_the_pages_is_idempotent(rewritten_folder, tmp_path, monkeypat
 
 
 @pytest.mark.peers
-def test_a_run_writes_the_pages_and_both_plots(folder):
+def test_a_run_writes_the_pages_and_all_plots(folder):
     manual.main()
 
     plot = read(folder, "docs/overview.svg")
     assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "9,043 µs", "alternatives"))
+    assert plot.count('id="axes_') == 11
+    assert read(folder, "docs/headline.svg").count('id="axes_') == 4
     assert read(folder, "docs/workers.svg") == "the new plot"
     assert all("9,043" in read(folder, page) for page in manual.READMES)
 
@@ -178,17 +193,23 @@ def test_usage_tables_omit_the_speedup_of_a_plain_lock(monkeypatch):
 
     variants, others = (table.splitlines()[2:] for table in manual.usage_tables())
 
-    assert variants == ["| with a fence | 1.5 |"]
-    assert others == ["| redis-py: sale | 150 |  |", "| sale | 75 | 2.0 |"]
+    assert variants == ["| with a fence | 0.67 |"]
+    assert others == ["| redis-py: sale | 6,667 |  |", "| sale | 13,333 | 2.0 |"]
 
 
-@pytest.mark.parametrize(("figure", "speed"), [("p50_us", "4.0"), ("sales", "0.2")])
-def test_speed_ratio_matches_the_rounded_figures_in_the_table(figure, speed):
+@pytest.mark.parametrize(
+    ("figure", "expected"),
+    [
+        ("p50_us", ["| theirs | 2,499 |  |", "| ours | 10,040 | 4.0 |"]),
+        ("sales", ["| theirs | 400 |  |", "| ours | 100 | 0.25 |"]),
+    ],
+)
+def test_speed_ratio_matches_the_rounded_figures_in_the_table(figure, expected):
     rows = {"theirs": {figure: 400.2}, "ours": {figure: 99.6, "peer": "theirs"}}
 
     table = manual.speeds(("row", "figure", "speed"), rows, rows, figure)
 
-    assert table.splitlines()[2:] == ["| theirs | 400 |  |", f"| ours | 100 | {speed} |"]
+    assert table.splitlines()[2:] == expected
 
 
 def test_each_row_of_the_overview_is_the_median_of_three_runs(folder):
