@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry, multiprocess
 
 import redbolt
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.docs import ROOT, blocks
+from tests.support.docs import ROOT, block_with, blocks
 
 pytestmark = pytest.mark.slow
 REQUESTS, WORKERS, TIMEOUT = 60, 4, 30 * SLACK  # the requests outnumber FastAPI's 40 threads
@@ -270,9 +270,10 @@ list(ThreadPoolExecutor({WORKERS}).map(lambda call: call(17), [refund, old_refun
     assert run_count(valkey) == REQUESTS
 
 
-def test_a_cron_job_runs_once(recipe, valkey):
+def test_a_cron_job_runs_once(valkey):
+    code = block_with("docs/jobs.md", "0 2 * * 1-5").replace("redis://localhost:6379", valkey.url)
     # Use a yearly schedule, so that no second run becomes due during the test.
-    script = recipe('print("fetching').replace("*/5 * * * *", "@yearly")
+    script = WORK.format(url=valkey.url) + code.replace("0 2 * * 1-5", "@yearly").replace('"sent"', "work()")
     with ThreadPoolExecutor(WORKERS) as hosts:
         list(hosts.map(load, [script] * REQUESTS, timeout=TIMEOUT))
     assert run_count(valkey) == 1
