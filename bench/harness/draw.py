@@ -231,7 +231,8 @@ def overview_figure(data: dict[str, Any]) -> Any:
     key = [Patch(color=COLOUR_BY_KIND[kind], label=name) for kind, name in names.items()]
     figure.legend(handles=key, loc="upper center", ncols=3, frameon=False, fontsize=10.5)
     foot = (
-        "Shorter is better, except for sales. A broken bar is truncated. +RTT: round-trip time added by a local proxy.\n"
+        "Shorter is better, except for sales. A broken bar is truncated. "
+        "+RTT: round-trip time added by a local proxy.\n"
         f"Fair: sales of the slowest process ÷ those of the fastest. Measured on {machine(data)}."
     )
     add_text(foot, MARGIN, top + 0.2, size=8.5, color=MUTED_COLOUR, linespacing=1.5)

@@ -89,7 +89,9 @@ def exit_codes_in_help(command):
 
 
 def test_the_command_table_lists_every_command_with_the_exit_codes_of_its_help():
-    documented = {name: exit_codes(codes) for name, _, codes in table("command-line.md", "command | what it does")}
+    documented = {
+        name: exit_codes(codes) for name, _, codes in table("command-line.md", "command | what it does")
+    }
     assert documented == {name: exit_codes_in_help(command) for name, command in cli.commands.items()}
 
 
