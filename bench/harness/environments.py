@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import os
 import platform
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -89,21 +91,25 @@ def _clear(folder: Path) -> None:
 
 def _run(tool: str, command: Sequence[str], folder: Path | None = None) -> None:
     """Run an installation command, and raise `Unavailable` if it fails or times out."""
-    try:
-        result = subprocess.run(
-            command,
-            cwd=folder,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=INSTALL_TIMEOUT,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise Unavailable(f"{tool} took longer than {INSTALL_TIMEOUT} s") from None
-    if result.returncode:
-        lines = [line.strip() for line in result.stdout.splitlines() if line.strip()] or ["no output"]
+    with subprocess.Popen(
+        command,
+        cwd=folder,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,  # pip starts a second process, which has to be killed with it
+    ) as process:
+        try:
+            output, _ = process.communicate(timeout=INSTALL_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            raise Unavailable(f"{tool} took longer than {INSTALL_TIMEOUT} s") from None
+        finally:
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+
+    if process.returncode:
+        lines = [line.strip() for line in output.splitlines() if line.strip()] or ["no output"]
         errors = [line for line in lines if line.startswith(("ERROR", "npm error"))]
         reason = "; ".join(line[:100] for line in errors[:2] or lines[-1:])
         raise Unavailable(f"{tool} failed: {reason}")

@@ -128,7 +128,8 @@ class TaskCallers(Caller):
     def _repeat(self, begin: Callable[[], _MeasurementPeriod]) -> tuple[_MeasurementPeriod, list[list[int]]]:
         async def work() -> list[list[int]]:
             tasks = [asyncio.create_task(period.repeat_async(self.call)) for _ in range(self.callers)]
-            await asyncio.wait(tasks)  # wait for all tasks to finish before raising any error
+            # Wait for all tasks before raising any error. Unlike `wait`, this passes a cancellation on.
+            await asyncio.gather(*tasks, return_exceptions=True)
             return await asyncio.gather(*tasks)
 
         period = begin()

@@ -27,6 +27,22 @@ from bench import manual
 manual.FOLDER = pathlib.Path(sys.argv[1])
 manual.run_and_exit(lambda: manual.measure("overview", trial=False))
 """
+INSTALLER = """
+from bench.harness import environments, interrupts
+interrupts.run_and_exit(lambda: environments._run("sh", ["sh", "-c", "trap '' INT; sleep 60; true"]))
+"""
+SIGTERM_IN_A_SALE = """
+import itertools, signal
+from bench.usage import sales
+numbers, deduct = itertools.count(), sales.deduct
+
+def interrupted(*arguments):
+    if next(numbers) == 50:
+        signal.raise_signal(signal.SIGTERM)
+    return deduct(*arguments)
+
+sales.deduct = interrupted
+"""
 
 
 def proc_file(pid, name):
@@ -112,6 +128,19 @@ def test_sigterm_exits_with_143_and_leaves_no_traceback_or_process(senders, opti
     with running(BENCH, options.split(), helper, count) as (bench, helpers):
         for send in senders:
             send(bench.pid, signal.SIGTERM)
+
+        assert_stops_quietly(bench, helpers, 143)
+
+
+@pytest.mark.parametrize("row", ["tasks,.with", "tasks,.update", "threads,.with"])
+def test_sigterm_during_a_sale_stops_the_other_buyers_quietly(row):
+    with running(SIGTERM_IN_A_SALE + BENCH, ["sales", "--rows", row], "", 0) as (bench, helpers):
+        assert_stops_quietly(bench, helpers, 143)
+
+
+def test_sigterm_stops_the_children_of_an_installer():
+    with running(INSTALLER, [], "sleep", 2) as (bench, helpers):
+        bench.terminate()
 
         assert_stops_quietly(bench, helpers, 143)
 
