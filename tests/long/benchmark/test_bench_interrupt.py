@@ -31,17 +31,20 @@ INSTALLER = """
 from bench.harness import environments, interrupts
 interrupts.run_and_exit(lambda: environments._run("sh", ["sh", "-c", "trap '' INT; sleep 60; true"]))
 """
-SIGTERM_IN_A_SALE = """
-import itertools, signal
-from bench.usage import sales
-numbers, deduct = itertools.count(), sales.deduct
+SIGTERM_IN_A_TASK = """
+import asyncio
+from bench.harness.interrupts import run_and_exit
+from bench.usage.callers import TaskCallers
 
-def interrupted(*arguments):
-    if next(numbers) == 50:
-        signal.raise_signal(signal.SIGTERM)
-    return deduct(*arguments)
+async def call(number):
+    signal.raise_signal(signal.SIGTERM)
+    await asyncio.sleep(60)
 
-sales.deduct = interrupted
+with asyncio.Runner() as loop:
+    try:
+        run_and_exit(lambda: TaskCallers("row", call, 3, loop).run(60, 1))
+    finally:
+        assert not asyncio.all_tasks(loop.get_loop())
 """
 
 
@@ -132,9 +135,8 @@ def test_sigterm_exits_with_143_and_leaves_no_traceback_or_process(senders, opti
         assert_stops_quietly(bench, helpers, 143)
 
 
-@pytest.mark.parametrize("row", ["tasks,.with", "tasks,.update", "threads,.with"])
-def test_sigterm_during_a_sale_stops_the_other_buyers_quietly(row):
-    with running(SIGTERM_IN_A_SALE + BENCH, ["sales", "--rows", row], "", 0) as (bench, helpers):
+def test_sigterm_ends_all_tasks_of_a_slice_before_its_cleanup():
+    with running(SIGTERM_IN_A_TASK, [], "", 0) as (bench, helpers):
         assert_stops_quietly(bench, helpers, 143)
 
 
