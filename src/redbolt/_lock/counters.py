@@ -115,7 +115,7 @@ def take_permits(semaphore: LockBase, engine: Sender, options: AcquireOptions, c
         raise
 
     if acquired:
-        # Delete the server's record of this acquire, which was only needed to roll back a failed call.
+        # Delete the server's record of this acquire, which was only needed to undo a failed call.
         forget(semaphore, lease)
         engine.post(DELETE_RECEIPT, related_key("redbolt_taken", spec.key) + b":" + lease.value, ())
     return acquired

@@ -396,7 +396,7 @@ class SessionLock(SessionBase):
             grant.abandon()
 
     def _undo_for_enter(self) -> Callable[[], None]:
-        """Return a function that rolls back a failed ``__enter__``.
+        """Return a function that undoes a failed ``__enter__``.
 
         The function releases what the caller acquires after this call, and forgets the blocks that it opens.
         """

@@ -55,8 +55,8 @@ class WaitingAcquire:
         sender: the sender of the latest attempt; None if the library's client sent it.
         has_waited: whether the call has waited, in which case `close` must be called.
         may_restart: whether the call may restart with a new token. One restart is allowed after each wait.
-        has_awaited_undo: whether the call has already timed out waiting for the rollback of its token.
-        error: the error to raise instead of returning False, if the lock was free but a pending rollback
+        has_awaited_undo: whether the call has already timed out waiting for the undo of its token.
+        error: the error to raise instead of returning False, if the lock was free but a pending undo
             prevented the last attempt.
     """
 
