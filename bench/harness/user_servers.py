@@ -9,7 +9,7 @@ from typing import Any
 import redis
 
 from bench.harness.environments import Unavailable
-from bench.harness.report import without_credentials
+from redbolt import Node
 
 __all__ = ["check"]
 
@@ -22,8 +22,11 @@ WARNING = "bench: warning: this saturates your servers and scans their keys; do 
 
 def check(urls: Sequence[str]) -> None:
     """Raise `Unavailable` if a server is unreachable or unsupported. Otherwise, warn about the load."""
-    for url in urls:
-        option = f"--nodes {without_credentials(url)}"
+    for position, url in enumerate(urls, 1):
+        if reason := _why_invalid(url):  # a password can be anywhere in such a URL, so do not show it
+            raise Unavailable(f"--nodes, URL {position}: {reason}. {SUPPORTED_SERVERS_HINT}")
+
+        option = f"--nodes {Node.from_url(url).address}"
         try:
             reason = _why_unsupported(url)
         except redis.RedisError as error:
@@ -35,10 +38,17 @@ def check(urls: Sequence[str]) -> None:
         print(WARNING, file=sys.stderr)
 
 
-def _why_unsupported(url: str) -> str | None:
-    if not url.startswith(SCHEMES):
+def _why_invalid(url: str) -> str | None:
+    if url.isascii() and not url.startswith(SCHEMES):
         return "unsupported URL scheme"
+    try:
+        Node.from_url(url)
+    except ValueError as error:
+        return f"redbolt cannot use this URL ({error})"
+    return None
 
+
+def _why_unsupported(url: str) -> str | None:
     try:
         with redis.Redis.from_url(url, socket_timeout=5, retry=None) as client:
             info: dict[str, Any] = client.info()

@@ -31,6 +31,14 @@ def test_invalid_query_parameter_is_rejected(assert_rejected, valkey, query):
     assert_rejected("cannot use this URL", f"{valkey.url}?{query}")
 
 
+@pytest.mark.parametrize(
+    "url",
+    ["redis://:secret@127.0.0.1\uff1a{}", "redis://:secret\uff20127.0.0.1:{}", "redis:/:secret@127.0.0.1:{}"],
+)
+def test_mistyped_url_is_rejected_without_its_password(assert_rejected, valkey, url):
+    assert_rejected("URL 2", valkey.url, url.format(valkey.port))
+
+
 @pytest.mark.slow
 def test_cluster_node_is_rejected_in_any_position(assert_rejected, valkey):
     with LocalCluster(replicas=0) as cluster:
