@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from bench.harness.runner import Plan
 
@@ -37,8 +38,16 @@ commands with their own options:
 """
 
 
+class _MaskingParser(argparse.ArgumentParser):
+    """Masks a URL that a usage error quotes, as after a forgotten ``--nodes``. It may have a password."""
+
+    def error(self, message: str) -> NoReturn:
+        words = ("***" if re.search(r"@|//.|password=", word) else word for word in message.split(" "))
+        super().error(" ".join(words))
+
+
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
+    parser = _MaskingParser(
         prog="python -m bench",
         description="Compares redbolt with other lock libraries and with a C baseline.",
         epilog=COMMANDS_HELP,

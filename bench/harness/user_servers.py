@@ -9,6 +9,7 @@ from typing import Any
 import redis
 
 from bench.harness.environments import Unavailable
+from bench.harness.report import without_credentials
 from redbolt import Node
 
 __all__ = ["check"]
@@ -26,7 +27,7 @@ def check(urls: Sequence[str]) -> None:
         if reason := _why_invalid(url):  # a password can be anywhere in such a URL, so do not show it
             raise Unavailable(f"--nodes, URL {position}: {reason}. {SUPPORTED_SERVERS_HINT}")
 
-        option = f"--nodes {Node.from_url(url).address}"
+        option = f"--nodes {without_credentials(url).partition('?')[0]}"
         try:
             reason = _why_unsupported(url)
         except redis.RedisError as error:

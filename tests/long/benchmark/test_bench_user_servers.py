@@ -39,6 +39,13 @@ def test_mistyped_url_is_rejected_without_its_password(assert_rejected, valkey, 
     assert_rejected("URL 2", valkey.url, url.format(valkey.port))
 
 
+@pytest.mark.parametrize("command", [[], ["overview"]])
+def test_url_without_its_option_is_masked(valkey, capsys, command):
+    with pytest.raises(SystemExit):
+        main([*command, f"redis://:secret@127.0.0.1:{valkey.port}"])
+    assert "secret" not in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_cluster_node_is_rejected_in_any_position(assert_rejected, valkey):
     with LocalCluster(replicas=0) as cluster:
