@@ -488,3 +488,14 @@ def test_pytest_plugin_provides_the_node_fixtures(tmp_path: Path) -> None:
     ]
     done = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, text=True)
     assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_port_of_a_killed_server_stays_reserved_until_the_nodes_are_closed(monkeypatch) -> None:
+    port = free_port()
+    monkeypatch.setattr(node_module, "_PORTS", range(port, port + 1))
+    with LocalNodes() as (node,):
+        node.kill()
+        with pytest.raises(RuntimeError, match="no free port"), LocalNodes():
+            pass
+        node.start()
+    assert node_module.free_port(set()) == port

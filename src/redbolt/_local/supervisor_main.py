@@ -12,6 +12,7 @@ import json
 import os
 import select
 import signal
+import socket
 import time
 from typing import Any
 
@@ -91,6 +92,7 @@ class Supervisor:
         self.parent = parent
         self.folder = ""
         self.servers: dict[int, Server] = {}
+        self.reservations: list[socket.socket] = []
 
     def serve(self) -> None:
         """Reply to requests until the stream ends or the parent has ended."""
@@ -124,6 +126,8 @@ class Supervisor:
         if action == "start":
             if index in self.servers and self.servers[index].alive:
                 raise OSError(f"process {self.servers[index].pid} is still running")
+            for host, port in request["addresses"]:
+                self.reserve(host, port)
             self.servers[index] = Server(request["argv"], request["log"])
         server = self.servers[index]
         if action == "pause":
@@ -135,9 +139,24 @@ class Supervisor:
         server.refresh()
         return {"pid": server.pid, "alive": server.alive}
 
+    def reserve(self, host: str, port: int) -> None:
+        """Mark a TCP port as taken, also while its server is killed, by binding the same UDP port.
+
+        Otherwise the servers of a parallel test could take the port, and answer in place of the dead one.
+        """
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            reservation.bind((host, port))
+        except OSError:  # it is already reserved, as for a restart
+            reservation.close()
+        else:
+            self.reservations.append(reservation)
+
     def clean_up(self) -> None:
         for server in self.servers.values():
             server.kill()
+        for reservation in self.reservations:
+            reservation.close()
         if self.folder:
             remove_folder(self.folder)
 
