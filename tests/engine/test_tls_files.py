@@ -25,12 +25,19 @@ ADDRESSES = ["rediss://localhost:{}", "rediss+cluster://localhost:{}", "rediss+s
 PASSPHRASE = "tulip42"
 
 
-@pytest.fixture
-def server(monkeypatch):
+@pytest.fixture(scope="module")
+def shared_server():
+    """A server that outlives a test's threads. Python leaks a socket that is reset before its handshake."""
     with LocalNodes(server=program("redis-server", "redis-server"), tls=True) as (node,):
-        monkeypatch.setenv("SSL_CERT_FILE", str(node._certificate[0]))  # the system's bundle is slow to load
         yield node
-        redbolt.close()
+
+
+@pytest.fixture
+def server(shared_server, monkeypatch):
+    if not shared_server.alive:
+        shared_server.start()
+    monkeypatch.setenv("SSL_CERT_FILE", shared_server._certificate[0])  # the system's bundle is slow to load
+    return shared_server
 
 
 @pytest.fixture
