@@ -55,13 +55,18 @@ def _intended_field(template: str, parameters: tuple[str, ...], takes_any_keywor
     first_unused = next(iter(unused.values()), None)
 
     for opener, word, attributes, hyphen in re.findall(_WORD, literal.replace("{{", "{")):
+        is_id = not hyphen and re.search(_ID_NAME, word + attributes)
+        if opener == "{" and filled and not is_id:  # a hash tag beside a correct field
+            continue
+
         # A plain word may equal a parameter by chance, as in "migrate:db", so it counts only if it is an ID.
-        is_missing_id = not filled and not hyphen and re.search(_ID_NAME, word + attributes)
+        is_missing_id = is_id and not filled
         parameter = "self" if word == "self" and attributes else unused.get(_folded(word))
         if parameter and (opener or is_missing_id):
             return f"{parameter}{attributes}"
         if opener == "\uff5b" or (opener and is_missing_id):
-            return word if takes_any_keyword else first_unused
+            similar = (name for key, name in unused.items() if key in word.lower() or word.lower() in key)
+            return word if takes_any_keyword else next(similar, None if opener == "{" else first_unused)
     return first_unused if not filled and re.search(_POSITIONAL, literal) else None
 
 
