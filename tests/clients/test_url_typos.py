@@ -179,3 +179,9 @@ def test_url_in_place_of_a_host_or_a_command_is_refused_without_its_password(val
         assert result.exit_code == 2
         assert "--node" in result.output
         assert SECRET not in result.output
+
+
+@pytest.mark.parametrize("schedule", [["--cron", "@reboot"], ["--cron=@reboot"]])
+def test_mistyped_schedule_is_not_masked_as_a_url(valkey, schedule):
+    result = CliRunner().invoke(cli, ["run", "job", "--node", valkey.url, *schedule, "true"])
+    assert result.output.endswith("not '@reboot'\n")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from typing import Any
 
 import click
@@ -38,17 +39,23 @@ def _masking(arguments: Sequence[str]) -> Iterator[None]:
         if isinstance(getattr(getattr(error, "param", None), "type", None), Url):
             raise  # the message has no part of the URL, but may have an example that looks like it
         message = error.format_message()
-        # click quotes the name and the value of --name=value separately.
-        for text in (part for argument in arguments for part in (argument, *argument.split("=", 1))):
+        for text in _quotable_texts(arguments):
             if _may_have_password(fold_to_ascii(text).lower()):
                 message = message.replace(text, "***").replace(repr(text), "***")
         if message != error.format_message():
             advice = "give a server's URL as one argument after the subcommand, as in --node 'URL'"
-            message = re.sub(
-                r"(?s)(extra arguments) \(.*", r"\1", message
-            )  # spaces may have split a password
+            # Spaces may have split a password into several arguments.
+            message = re.sub(r"(?s)(extra arguments) \(.*", r"\1", message)
             raise click.UsageError(f"{message} ({advice})", error.ctx) from None
         raise
+
+
+def _quotable_texts(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield each argument, and both parts of ``--name=value``. Skip a schedule, such as ``@daily``."""
+    for previous, argument in pairwise(("", *arguments)):
+        parts = argument.split("=", 1)
+        if "--cron" not in (previous, parts[0]):
+            yield from (argument, *parts)
 
 
 def _may_have_password(text: str) -> bool:
