@@ -15,6 +15,7 @@ import atexit
 import operator
 import sys
 import time
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -62,12 +63,15 @@ class _HaltableThread:
     """
 
     def __init__(self, main: Any) -> None:
-        self._main = main
+        # A traceback can keep this object beyond the thread's end. greenlet then frees the main greenlet
+        # despite a strong reference if `gc.get_referrers` misses it: during a collection, or if it is frozen.
+        self._main = weakref.ref(main)
         self.wake: Callable[[], object] | None = None
 
     def is_in_greenlet(self) -> bool:
         """Return whether the thread is outside its main greenlet. Only a suspended greenlet has a frame."""
-        return self._main.gr_frame is not None
+        main = self._main()
+        return main is not None and main.gr_frame is not None
 
     def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
         """The trace callback, which runs in the thread after each greenlet switch."""

@@ -1,0 +1,21 @@
+"""A thread of the library leaves no reference to its main greenlet, which greenlet may free regardless."""
+
+import json
+
+import pytest
+
+from tests.long.process.test_greenlets import each_library, require
+from tests.support.programs import finish, program
+
+pytestmark = [pytest.mark.slow, pytest.mark.gate(whole=True)]
+
+
+@each_library
+@pytest.mark.parametrize("freezes", [True, False], ids=["gc.freeze", "plain"])
+def test_error_that_outlives_a_thread_does_not_refer_to_its_greenlet(library, freezes, valkey):
+    require(library)
+    arguments = {"library": library, "url": valkey.url, "freezes": freezes}
+    # With this allocator, any use of a freed object crashes. Importing eventlet gives a warning.
+    environment = {"PYTHONMALLOC": "debug", "PYTHONWARNINGS": "ignore"}
+    with program("greenlet_thread_ends", "keep_error", environment=environment, **arguments) as child:
+        assert json.loads(finish(child)) == "survived"
