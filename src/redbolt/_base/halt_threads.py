@@ -63,15 +63,17 @@ class _HaltableThread:
     """
 
     def __init__(self, main: Any) -> None:
-        # A traceback can keep this object beyond the thread's end. greenlet then frees the main greenlet
-        # despite a strong reference if `gc.get_referrers` misses it: during a collection, or if it is frozen.
-        self._main = weakref.ref(main)
+        # This object can outlive its thread, as in a traceback. greenlet then frees the main greenlet despite
+        # a reference that `gc.get_referrers` misses: one that is frozen, being collected, or in a local.
+        self._main = weakref.proxy(main)
         self.wake: Callable[[], object] | None = None
 
     def is_in_greenlet(self) -> bool:
         """Return whether the thread is outside its main greenlet. Only a suspended greenlet has a frame."""
-        main = self._main()
-        return main is not None and main.gr_frame is not None
+        try:
+            return self._main.gr_frame is not None
+        except ReferenceError:  # the thread has ended
+            return False
 
     def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
         """The trace callback, which runs in the thread after each greenlet switch."""

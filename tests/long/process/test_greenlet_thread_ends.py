@@ -19,3 +19,9 @@ def test_error_that_outlives_a_thread_does_not_refer_to_its_greenlet(library, fr
     environment = {"PYTHONMALLOC": "debug", "PYTHONWARNINGS": "ignore"}
     with program("greenlet_thread_ends", "keep_error", environment=environment, **arguments) as child:
         assert json.loads(finish(child)) == "survived"
+
+
+def test_exit_handler_does_not_refer_to_the_greenlet_of_a_thread_that_may_end():
+    require("gevent")
+    with program("greenlet_thread_ends", "inspect_ending_thread") as child:
+        assert json.loads(finish(child)) == 0
