@@ -12,10 +12,12 @@ cdef extern from "Python.h":
     PyFrameObject* PyFrame_GetBack(PyFrameObject* frame)
 
 cdef enum:
-    CALL_SITE_CACHE_SIZE = 251
+    CALL_SITE_CACHE_SETS = 251
     MAX_THREAD_LABELS = 256     # for each call site
 
-cdef list call_site_cache = [None] * CALL_SITE_CACHE_SIZE  # a direct-mapped cache
+# A two-way set-associative cache. A `with` statement looks up its own call site and that in `__enter__`, which
+# must not evict each other.
+cdef list call_site_cache = [None] * (2 * CALL_SITE_CACHE_SETS)
 cdef object labels = None           # `redbolt._holders.labels`, imported on first use
 
 
@@ -48,13 +50,20 @@ cdef inline object parent_frame(frame):
     return above
 
 
+cdef inline bint is_call_site(CallSite call_site, code, int instruction) noexcept:
+    return call_site is not None and call_site.code is code and call_site.instruction == instruction
+
+
 cdef CallSite call_site_of(frame):
     global labels
     code = frame_code(<PyFrameObject*>frame)
     cdef int instruction = PyFrame_GetLasti(<PyFrameObject*>frame)
-    cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % CALL_SITE_CACHE_SIZE
+    cdef size_t slot = (<size_t><void*>code + <size_t>instruction) % CALL_SITE_CACHE_SETS * 2
     cdef CallSite call_site = <CallSite>call_site_cache[slot]
-    if call_site is None or call_site.code is not code or call_site.instruction != instruction:
+    if is_call_site(call_site, code, instruction):
+        return call_site
+    call_site = <CallSite>call_site_cache[slot + 1]
+    if not is_call_site(call_site, code, instruction):
         from redbolt._holders import blocks, labels
 
         call_site = CallSite.__new__(CallSite)
@@ -62,6 +71,7 @@ cdef CallSite call_site_of(frame):
         call_site.thread_labels = {}
         call_site.is_wrapper = code.co_name in blocks.WRAPPER_FUNCTIONS
         call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
+        call_site_cache[slot + 1] = call_site_cache[slot]
         call_site_cache[slot] = call_site
     return call_site
 

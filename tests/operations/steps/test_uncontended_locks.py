@@ -266,10 +266,10 @@ def test_token_label_tracks_the_call_site_and_thread_name(valkey, engine_kind, m
         return lock.lease.token.split(b":")[-3:]
 
     # Use more call sites than the native engine caches.
-    code = compile("with make() as lock: found.append(label(lock))\n" * 300, "shop.py", "exec")
+    code = compile("with make() as lock: found.append(label(lock))\n" * 600, "shop.py", "exec")
     make = partial(redbolt.Lock, valkey.url, "labelled", engine=engine_kind)
     for name in ("before", "after"):
         monkeypatch.setattr(threading.current_thread(), "name", name)
         found = []
         exec(code, {"make": make, "found": found, "label": label})
-        assert found == [[name.encode(), b"shop.py", b"%d" % line] for line in range(1, 301)]
+        assert found == [[name.encode(), b"shop.py", b"%d" % line] for line in range(1, 601)]
