@@ -1,9 +1,9 @@
 """``python -m bench instructions``: counts client and server CPU instructions for typical calls.
 
-valgrind counts instructions, so the results do not depend on machine load. They do depend on the Python and
-server builds, so each count is also given as a "share": its ratio to a reference row (its "peer") in the same
-run. The client uses the native engine, except in the row "Lock, pure". In a "hot" row, three other processes
-contend for the lock.
+valgrind counts instructions, so the results do not depend on machine load, unless the process gets so little
+CPU time that timers fire in every batch. They do depend on the Python and server builds, so each count is
+also given as a "share": its ratio to a reference row (its "peer") in the same run. The client uses the native
+engine, except in the row "Lock, pure". In a "hot" row, three other processes contend for the lock.
 """
 
 from __future__ import annotations
