@@ -31,7 +31,7 @@ def test_lost_is_true_only_after_a_loss(scenario, clock):
             holder.do(lock.release)
 
 
-@rule(applies_to=lambda lock_type: "Multi" not in lock_type.class_name, features={"extend", "re-entry"})
+@rule("keys", lambda lock_type: "Multi" not in lock_type.class_name, features={"extend", "re-entry"})
 def test_a_loss_that_an_extension_has_found_is_still_reported_after_the_release(scenario):
     lock = scenario.reused_lock
     with scenario.caller() as holder:

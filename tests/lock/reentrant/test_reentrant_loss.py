@@ -93,6 +93,10 @@ def test_release_or_extend_of_lost_lock_raises_lock_lost(
     assert lock.hold_count == 0
     assert not lock.owned()
     if operation == "release":
+        if count == 2:  # the outer hold learns of the loss too
+            assert lock.lost
+            with pytest.raises(LockLost):
+                lock.release()
         assert lock.lease is None
         with pytest.raises(LockNotOwned) as caught:
             lock.release()
