@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._sql import row
+from redbolt._sql import row, table
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.proxy import FaultProxy
 
@@ -22,6 +22,7 @@ def database(request):
     server = request.getfixturevalue(request.param)
     server.end_sessions()
     server.admin("DROP TABLE IF EXISTS redbolt_locks, stock")
+    table._history_of.cache_clear()  # otherwise the next lock would warn that its table has vanished
     return server
 
 

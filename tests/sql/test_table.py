@@ -21,7 +21,6 @@ import redbolt.asyncio.sql
 from redbolt import SetupError, admin
 from redbolt._base.clock import now_ns
 from redbolt._cli.commands import cli
-from redbolt._sql import table
 from redbolt.sql import Lock, ReentrantLock
 from tests.support import forked
 from tests.support.clients import eventually
@@ -33,9 +32,8 @@ UNUSUAL_SCHEMA = "Lo\"c`k's %s {0} :a\\;é--redbolt_locks"
 
 @pytest.fixture(autouse=True)
 def reset_process_state(database):
-    """Forget the connections and the tables of earlier tests."""
+    """Forget the connections of earlier tests."""
     redbolt.close()
-    table._history_of.cache_clear()
 
 
 @pytest.fixture
