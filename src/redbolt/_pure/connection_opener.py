@@ -91,7 +91,8 @@ class ConnectionOpener:
         self.node = node
         self.state = RESOLVING
         self.cause = ""
-        self.opened_ns = now
+        self.opened_ns = now  # the start of the connect timeout; an extension can move it into the future
+        self.created_ns = now  # never extended, so it shows whether the connection predates an address change
         self.node_timeout_ns = node_timeout_ns
         self.is_in_sync = True  # whether replies can still be matched reliably to the commands that were sent
         self.owned_sockets: list[socket.SocketType] = []
@@ -327,7 +328,7 @@ class ConnectionOpener:
             self.end(attempt.cause)
         elif attempt.done:
             # Restart the clock, so that a slow connect does not make later replies look overdue.
-            self.opened_ns = now_ns()
+            self.opened_ns = self.created_ns = now_ns()
             self.sock = attempt.socket
             self._identity = descriptors.identity(attempt.socket.fileno())
             self.fd = attempt.socket.fileno()
