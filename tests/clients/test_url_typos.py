@@ -185,3 +185,11 @@ def test_url_in_place_of_a_host_or_a_command_is_refused_without_its_password(val
 def test_mistyped_schedule_is_not_masked_as_a_url(valkey, schedule):
     result = CliRunner().invoke(cli, ["run", "job", "--node", valkey.url, *schedule, "true"])
     assert result.output.endswith("not '@reboot'\n")
+
+
+@pytest.mark.parametrize("option", ["--cron ", "--cron="])
+def test_url_in_place_of_a_schedule_is_refused_without_its_password(valkey, option):
+    schedule = option + valkey.url.replace("//", f"//:{SECRET}@")
+    result = CliRunner().invoke(cli, ["run", "job", "--node", valkey.url, *schedule.split(), "true"])
+    assert "five fields" in result.output
+    assert SECRET not in result.output

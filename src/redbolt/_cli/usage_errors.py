@@ -54,7 +54,8 @@ def _quotable_texts(arguments: Sequence[str]) -> Iterator[str]:
     """Yield each argument, and both parts of ``--name=value``. Skip a schedule, such as ``@daily``."""
     for previous, argument in pairwise(("", *arguments)):
         parts = argument.split("=", 1)
-        if "--cron" not in (previous, parts[0]):
+        is_schedule = "--cron" in (previous, parts[0]) and re.fullmatch(r"(--cron=)?@[\w ]*", argument)
+        if not is_schedule:
             yield from (argument, *parts)
 
 
