@@ -2,6 +2,7 @@
 
 import pytest
 
+from redbolt._sql import database as databases
 from redbolt._sql import row, table
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.proxy import FaultProxy
@@ -20,6 +21,9 @@ def _disable_random_sweeps(monkeypatch):
 def database(request):
     """Each database server, with the tables dropped."""
     server = request.getfixturevalue(request.param)
+    # Until it is collected, an earlier test's `Database` remembers failed logins, timed by a moved clock.
+    databases._close()
+    databases._databases.clear()
     server.end_sessions()
     server.admin("DROP TABLE IF EXISTS redbolt_locks, stock")
     table._history_of.cache_clear()  # otherwise the next lock would warn that its table has vanished
