@@ -87,9 +87,12 @@ class Rush:
             self.engine = create_async_engine(url, poolclass=sa.AsyncAdaptedQueuePool, **options)
         sa.event.listen(self.engine.pool, "checkout", self.note_checkout)
         sa.event.listen(self.engine.pool, "checkin", self.note_checkin)
+        idle_connections = self.engine.pool._pool
+        idle_connections.get = partial(self.take_idle_connection, idle_connections.get)
 
         self.mutex = threading.Lock()  # keeps `owners` and `holders` still while `is_stalled` reads them
         self.owners, self.holders = {}, {}  # buyers, by connection and by item
+        self.queued = set()  # the buyers that wait in the pool's queue
         self.taken, self.sold = Counter(), []  # `taken` is read and written under the lock, like a row
         self.errors, self.has_stalled = [], False
 
@@ -104,6 +107,15 @@ class Rush:
     def note_checkin(self, connection, record):
         with self.mutex:
             self.owners.pop(record, None)
+
+    def take_idle_connection(self, get, block, timeout=None):
+        if not block:
+            return get(block, timeout)
+        self.queued.add(buyer := _current_buyer.get())
+        try:
+            return get(block, timeout)
+        finally:
+            self.queued.remove(buyer)
 
     def buy(self, buyer, may_query):
         _current_buyer.set(buyer)
@@ -136,10 +148,20 @@ class Rush:
             yield session.close
             buyer.is_done = True
 
+    def is_pool_exhausted(self):
+        """Return whether buyers must wait until an owner returns its connection.
+
+        The pool need not be full. If more than `pool_size` connections come back at once, SQLAlchemy closes
+        the surplus, and wakes nobody in its queue to replace them.
+        """
+        pool = self.engine.pool
+        has_stranded_buyers = self.queued and not pool.checkedin() and pool.checkedout() == len(self.owners)
+        return len(self.owners) == self.capacity or has_stranded_buyers
+
     def is_settled(self, buyer):
         """Return whether a buyer has got as far as the others let it."""
         with self.mutex:
-            lacks_connection = len(self.owners) == self.capacity and buyer not in self.owners.values()
+            lacks_connection = self.is_pool_exhausted() and buyer not in self.owners.values()
             return buyer.is_done or buyer.is_delayed or buyer.awaited in self.holders or lacks_connection
 
     def is_stalled(self):
