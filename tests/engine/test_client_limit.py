@@ -76,7 +76,7 @@ def test_a_minute_of_sales_on_three_connections_loses_no_lease(url):
 
 def test_a_lease_is_renewed_on_the_only_connection(url):
     lock = redbolt.Lock(url, "name", 3, renew=True, node_timeout=1)
-    assert not lock.locked()
+    assert not redbolt.Lock(url, "name", **LONG_TIMEOUT).locked()
     with client_limit(url) as admin:
         with lock:
             await_renewal(admin)
@@ -94,7 +94,7 @@ def test_a_lease_is_renewed_on_the_connection_of_an_event_loop(url, state):
 
     async def main():
         lock = redbolt.asyncio.Lock(url, "name", 3, renew=True, node_timeout=1)
-        assert not await lock.locked()
+        assert not await redbolt.asyncio.Lock(url, "name", **LONG_TIMEOUT).locked()
         with client_limit(url) as admin:
             async with lock:
                 renewed = asyncio.get_running_loop().run_in_executor(None, await_renewal, admin)
