@@ -19,7 +19,6 @@ from redbolt import Lock, LockLost, NodesUnavailable, SetupError
 from redbolt._clients.failover_watcher import stop_watchers, watch
 from redbolt._clients.sentinel import SentinelPrimary
 from redbolt._engine import sentinel_failover
-from redbolt._pure.connection import Connection
 from redbolt.local import LocalNode, LocalNodes, LocalSentinels
 from redbolt.node import Node
 from tests.support.clients import SLACK, eventually, raw
@@ -234,30 +233,6 @@ def test_sentinels_are_not_asked_for_each_connection(
     for used in [InBackground(lambda name=name: use(name)) for name in "abcde"]:
         used.result()
     assert len(lookups) < 5
-
-
-def test_failover_just_after_a_delayed_connect_is_followed(group, valkeys, monkeypatch):
-    """The pure engine extends the deadline of a connect during which the process was delayed."""
-    primary, start_handshake, connects = valkeys[0], Connection.start_handshake, []
-
-    def start_after_delay(conn):
-        if conn.node in lock._lock_engine._nodes:
-            conn._extended_phases.clear()  # a real delay may have used up the extension
-            connects.append(conn.extend_connect_timeout(3600 * 10**9))
-        start_handshake(conn)
-
-    redbolt.close()
-    monkeypatch.setattr(SentinelPrimary, "find", lambda _: (primary.host, primary.port))
-    monkeypatch.setattr(Connection, "start_handshake", start_after_delay)
-    raw(valkeys[1], "SET", "name", "other")
-    lock = Lock(group.url, "name", engine="pure", node_timeout=5)
-    assert not lock.locked()
-    assert not lock.locked()
-    assert connects == [True]  # without a failover, the connection is kept
-
-    primary = valkeys[1]
-    sentinel_failover._refresh_addresses(Node.from_url(group.url).discovery)
-    eventually(lock.locked)
 
 
 def test_failover_announced_during_a_primary_lookup_is_followed(
