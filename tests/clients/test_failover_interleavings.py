@@ -112,12 +112,18 @@ def test_a_borrowed_socket_is_replaced_only_after_a_failover(
     failover, caller, engine_kind, valkeys, clock, fails_over
 ):
     """At the connection limit, the caller borrows an event loop's socket, and later checks its health."""
+
+    def rejected_connections():
+        return raw(valkeys[0], "INFO", "stats")["rejected_connections"]
+
+    rejected_before = rejected_connections()
     lock = failover.lock(caller.locks, engine_kind)
     with TaskOwner() as lender:
         assert not is_on_new_primary(lender, failover.lock(lender.locks, engine_kind))
         with client_limit(valkeys[0].url):
             assert not is_on_new_primary(caller, lock)
         connections = failover.old.connections
+        assert rejected_connections() > rejected_before
 
         clock(IDLE_SECONDS)
         if fails_over:
@@ -158,8 +164,8 @@ def test_failover_is_followed_by_an_event_loop_that_always_awaits_a_reply(failov
             return [call.result() for call in calls if call.done()]
 
         await eventually_async(call_again)
-        failover.announce(lock)
+        announcement = asyncio.create_task(asyncio.to_thread(failover.announce, lock))
         await eventually_async(lambda: any(call_again()), 10)
-        await asyncio.gather(*calls)
+        await asyncio.gather(announcement, *calls)
 
     asyncio.run(main())

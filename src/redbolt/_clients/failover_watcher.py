@@ -27,6 +27,8 @@ _SWITCH_CHANNEL: Final = "+switch-master"
 _PROMOTION_CHANNEL: Final = "+promoted-slave"
 """The failover leader publishes this event at once, but +switch-master only after all replicas follow."""
 _PING_INTERVAL: Final = 5.0  # seconds without a message before the sentinel is pinged
+_RETRIES_PER_INTERVAL: Final = 10  # how often failed lookups are repeated just after an announcement
+_FAST_RETRY_PERIOD_NS: Final = 10_000_000_000  # by then, the sentinels have usually demoted the old primary
 _BACKOFF: Final = 0.5  # seconds to wait after trying all sentinels, before trying them again
 
 
@@ -38,6 +40,7 @@ class _FailoverWatcher:
         self._on_failover = on_failover
         self._is_stopped = False
         self._pubsub: Any = None
+        self._fast_retry_end_ns = 0
         self._thread = BackgroundThread(self._run, "redbolt-sentinel")
 
     def start(self) -> None:
@@ -71,13 +74,28 @@ class _FailoverWatcher:
             pubsub.subscribe(*channels)
             timeouts = 0
             while not self._is_stopped and timeouts < 2:
-                message = pubsub.get_message(timeout=_PING_INTERVAL)
+                message = self._next_message()
                 timeouts = timeouts + 1 if message is None else 0
                 if message is None:
                     pubsub.ping()
                 elif self._may_be_failover(message):
                     self._primary.record_failover(address)
+                    self._fast_retry_end_ns = now_ns() + _FAST_RETRY_PERIOD_NS
                     self._on_failover()
+
+    def _next_message(self) -> Any:
+        """Wait one ping interval for a message; return None if there is none.
+
+        Failed lookups are repeated meanwhile, because their engines may still use the old primary.
+        """
+        steps = _RETRIES_PER_INTERVAL if now_ns() < self._fast_retry_end_ns else 1
+        for _ in range(steps):
+            message = self._pubsub.get_message(timeout=_PING_INTERVAL / steps)
+            if message is not None or self._is_stopped:
+                return message
+            if self._primary.pop_failed_lookup():
+                self._on_failover()
+        return None
 
     def _may_be_failover(self, message: dict[str, Any]) -> bool:
         if message["type"] == "subscribe":  # a failover may have happened before the subscription

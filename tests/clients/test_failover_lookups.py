@@ -1,0 +1,104 @@
+"""A failover is followed even if a lookup of the primary fails, or ends late."""
+
+import socket
+import uuid
+
+import pytest
+import redis
+
+import redbolt
+from redbolt._clients import failover_watcher
+from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._pure import resolve
+from redbolt.node import Node
+from tests.support.clients import eventually, raw
+
+pytestmark = [pytest.mark.gate, pytest.mark.every_case]
+
+
+class Sentinels:
+    """Two sentinels with scripted answers. The two data servers carry their announcements."""
+
+    def __init__(self, old, new):
+        self.servers, self.name = (old, new), uuid.uuid4().hex
+        self.url = f"sentinel://{old.host}:{old.port},{new.host}:{new.port}/{self.name}"
+        self.epoch = 0  # also the index of the primary
+        self.faults = {old.port: [], new.port: []}  # for each sentinel's next queries
+        self.queries = []
+        self.checks = 0  # how often the watcher has looked for failed lookups
+
+    def query(self, sentinel):
+        self.queries.append(sentinel)
+        faults = self.faults[sentinel[1]]
+        fault = faults.pop() if faults else None
+        if fault == "slow":
+            raise redis.TimeoutError("Timeout reading from socket")
+        epoch = 0 if fault == "outdated" else self.epoch
+        return epoch, sentinel, (self.servers[epoch].host, self.servers[epoch].port)
+
+    def fail_over(self, reporter_faults, other_faults):
+        [watcher] = failover_watcher._watchers.values()
+        reporter = next(each for each in self.servers if each.port == watcher._pubsub.connection.port)
+        for server in self.servers:
+            self.faults[server.port] += reporter_faults if server is reporter else other_faults
+        self.epoch = 1
+        assert raw(reporter, "PUBLISH", "+switch-master", f"{self.name} old new")
+
+    def is_quiet(self):
+        """Return whether no query arrives while the watcher has three chances to repeat a lookup."""
+        queries, checks = len(self.queries), self.checks
+        eventually(lambda: self.checks > checks + 3, 30)
+        return len(self.queries) == queries
+
+
+@pytest.fixture
+def sentinels(valkeys, monkeypatch):
+    sentinels, pop = Sentinels(valkeys[0], valkeys[1]), SentinelPrimary.pop_failed_lookup
+
+    def count_check(primary):
+        sentinels.checks += 1
+        return pop(primary)
+
+    redbolt.close()
+    raw(valkeys[1], "SET", "name", "other")
+    monkeypatch.setattr(SentinelPrimary, "_query_one", sentinels.query)
+    monkeypatch.setattr(SentinelPrimary, "pop_failed_lookup", count_check)
+    monkeypatch.setattr(failover_watcher, "_RETRIES_PER_INTERVAL", 250)
+    yield sentinels
+    redbolt.close()
+
+
+@pytest.mark.parametrize(
+    ("reporter_faults", "other_faults"),
+    [([], []), (["slow"] * 3, ["slow"] * 3), (["slow"], ["outdated"]), (["slow"] * 10**4, [])],
+    ids=["no fault", "no answer", "only an outdated answer", "reporter stays slow"],
+)
+def test_a_lookup_is_repeated_until_it_succeeds(sentinels, engine_kind, reporter_faults, other_faults):
+    lock = redbolt.Lock(sentinels.url, "name", engine=engine_kind, node_timeout=30)
+    assert not lock.locked()
+    eventually(lambda: len(sentinels.queries) >= 4, 30)  # the subscription causes a second lookup
+    eventually(sentinels.is_quiet, 10)
+
+    sentinels.fail_over(reporter_faults, other_faults)
+    eventually(lock.locked, 10)
+    eventually(sentinels.is_quiet, 10)
+
+
+@pytest.mark.parametrize(
+    ("later_answer", "expected"), [("new", "new"), (None, "old")], ids=["succeeds", "fails"]
+)
+def test_a_slow_lookup_yields_only_to_a_later_one_that_succeeds(monkeypatch, later_answer, expected):
+    answers = ["old", later_answer]
+
+    def getaddrinfo(host, port, flags):
+        if flags or (answer := answers.pop()) is None:
+            raise socket.gaierror("no answer")
+        return [(socket.AF_INET, answer)]
+
+    monkeypatch.setattr(resolve, "_getaddrinfo", getaddrinfo)
+    resolver = resolve.Resolver(Node.from_url("redis://primary.invalid:1"), lambda: None, lambda: None)
+    earlier, later = resolve.Lookup(), resolve.Lookup()
+    resolver._look_up(later)
+    resolver._look_up(earlier)
+
+    assert resolver.addresses(lambda: True).addresses == [(socket.AF_INET, expected)]
