@@ -14,6 +14,7 @@ from redbolt.node import Node
 from tests.support.clients import eventually, raw
 
 pytestmark = [pytest.mark.gate, pytest.mark.every_case]
+ALWAYS = 10_000
 
 
 class Sentinels:
@@ -30,24 +31,28 @@ class Sentinels:
     def query(self, sentinel):
         self.queries.append(sentinel)
         faults = self.faults[sentinel[1]]
-        fault = faults.pop() if faults else None
+        fault = faults.pop(0) if faults else None
         if fault == "slow":
             raise redis.TimeoutError("Timeout reading from socket")
         epoch = 0 if fault == "outdated" else self.epoch
         return epoch, sentinel, (self.servers[epoch].host, self.servers[epoch].port)
 
     def fail_over(self, reporter_faults, other_faults):
-        [watcher] = failover_watcher._watchers.values()
+        watcher = failover_watcher._watchers[Node.from_url(self.url).discovery]
         reporter = next(each for each in self.servers if each.port == watcher._pubsub.connection.port)
         for server in self.servers:
             self.faults[server.port] += reporter_faults if server is reporter else other_faults
         self.epoch = 1
         assert raw(reporter, "PUBLISH", "+switch-master", f"{self.name} old new")
 
-    def is_quiet(self):
-        """Return whether no query arrives while the watcher has three chances to repeat a lookup."""
-        queries, checks = len(self.queries), self.checks
+    def wait_for_checks(self):
+        """Wait until the watcher has had three chances to ask again."""
+        checks = self.checks
         eventually(lambda: self.checks > checks + 3, 30)
+
+    def is_quiet(self):
+        queries = len(self.queries)
+        self.wait_for_checks()
         return len(self.queries) == queries
 
 
@@ -68,20 +73,35 @@ def sentinels(valkeys, monkeypatch):
     redbolt.close()
 
 
-@pytest.mark.parametrize(
-    ("reporter_faults", "other_faults"),
-    [([], []), (["slow"] * 3, ["slow"] * 3), (["slow"], ["outdated"]), (["slow"] * 10**4, [])],
-    ids=["no fault", "no answer", "only an outdated answer", "reporter stays slow"],
-)
-def test_a_lookup_is_repeated_until_it_succeeds(sentinels, engine_kind, reporter_faults, other_faults):
+@pytest.fixture
+def lock(sentinels, engine_kind):
+    """A lock on the old primary. Its key exists only on the new one."""
     lock = redbolt.Lock(sentinels.url, "name", engine=engine_kind, node_timeout=30)
     assert not lock.locked()
     eventually(lambda: len(sentinels.queries) >= 4, 30)  # the subscription causes a second lookup
     eventually(sentinels.is_quiet, 10)
+    return lock
 
-    sentinels.fail_over(reporter_faults, other_faults)
+
+@pytest.mark.parametrize("other_fault", [None, "slow", "outdated"])
+@pytest.mark.parametrize("slow_answers", [0, 3])
+def test_the_reporter_is_asked_until_it_answers(sentinels, lock, slow_answers, other_fault):
+    sentinels.fail_over(["slow"] * slow_answers, [other_fault] * ALWAYS)
     eventually(lock.locked, 10)
     eventually(sentinels.is_quiet, 10)
+
+
+@pytest.mark.parametrize("reporter_fault", ["slow", "outdated"])
+def test_asking_again_does_not_lead_back_to_the_old_primary(sentinels, lock, reporter_fault):
+    sentinels.fail_over([], [])
+    eventually(lock.locked, 10)
+    eventually(sentinels.is_quiet, 10)
+
+    queries = len(sentinels.queries)
+    sentinels.fail_over(["slow"] + [reporter_fault] * ALWAYS, ["slow"] + ["outdated"] * ALWAYS)
+    eventually(lambda: len(sentinels.queries) >= queries + 3, 10)
+    sentinels.wait_for_checks()
+    assert lock.locked()
 
 
 @pytest.mark.parametrize(

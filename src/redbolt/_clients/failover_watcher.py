@@ -8,13 +8,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable, Container
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import redis
 from redis.exceptions import NoPermissionError, RedisError
 
 from redbolt._base import process
-from redbolt._base.background import BackgroundThread, call_in_foreground
+from redbolt._base.background import BackgroundThread, call_in_foreground, start_helper_thread
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
 from redbolt._base.log import ErrorGuard
@@ -27,7 +28,7 @@ _SWITCH_CHANNEL: Final = "+switch-master"
 _PROMOTION_CHANNEL: Final = "+promoted-slave"
 """The failover leader publishes this event at once, but +switch-master only after all replicas follow."""
 _PING_INTERVAL: Final = 5.0  # seconds without a message before the sentinel is pinged
-_RETRIES_PER_INTERVAL: Final = 10  # how often failed lookups are repeated just after an announcement
+_RETRIES_PER_INTERVAL: Final = 10  # how often a sentinel may be asked again just after its announcement
 _FAST_RETRY_PERIOD_NS: Final = 10_000_000_000  # by then, the sentinels have usually demoted the old primary
 _BACKOFF: Final = 0.5  # seconds to wait after trying all sentinels, before trying them again
 
@@ -74,19 +75,18 @@ class _FailoverWatcher:
             pubsub.subscribe(*channels)
             timeouts = 0
             while not self._is_stopped and timeouts < 2:
-                message = self._next_message()
+                message = self._next_message(address)
                 timeouts = timeouts + 1 if message is None else 0
                 if message is None:
                     pubsub.ping()
                 elif self._may_be_failover(message):
-                    self._primary.record_failover(address)
                     self._fast_retry_end_ns = now_ns() + _FAST_RETRY_PERIOD_NS
-                    self._on_failover()
+                    self._announce(address)
 
-    def _next_message(self) -> Any:
+    def _next_message(self, address: tuple[str, int]) -> Any:
         """Wait one ping interval for a message; return None if there is none.
 
-        Failed lookups are repeated meanwhile, because their engines may still use the old primary.
+        Meanwhile, ask the sentinel again if it did not answer the lookups after its announcement.
         """
         steps = _RETRIES_PER_INTERVAL if now_ns() < self._fast_retry_end_ns else 1
         for _ in range(steps):
@@ -94,8 +94,18 @@ class _FailoverWatcher:
             if message is not None or self._is_stopped:
                 return message
             if self._primary.pop_failed_lookup():
-                self._on_failover()
+                with suppress(RuntimeError):  # no thread can be started
+                    start_helper_thread(partial(self._announce_again, address), "redbolt-discovery")
         return None
+
+    def _announce(self, address: tuple[str, int]) -> None:
+        self._primary.record_failover(address)
+        self._on_failover()
+
+    def _announce_again(self, address: tuple[str, int]) -> None:
+        # While this sentinel is silent, a lookup could follow an outdated one back to the old primary.
+        if self._primary.ask_reporter_again(address) and not self._is_stopped:
+            self._announce(address)
 
     def _may_be_failover(self, message: dict[str, Any]) -> bool:
         if message["type"] == "subscribe":  # a failover may have happened before the subscription
