@@ -26,6 +26,7 @@ class Sentinels:
         self.epoch = 0  # also the index of the primary
         self.faults = {old.port: [], new.port: []}  # for each sentinel's next queries
         self.queries = []
+        self.lookups = []  # those that are running
         self.checks = 0  # how often the watcher has looked for failed lookups
 
     def query(self, sentinel):
@@ -46,9 +47,10 @@ class Sentinels:
         assert raw(reporter, "PUBLISH", "+switch-master", f"{self.name} old new")
 
     def wait_for_checks(self):
-        """Wait until the watcher has had three chances to ask again."""
+        """Wait until the watcher has had three chances to ask again, and no lookup is running."""
         checks = self.checks
         eventually(lambda: self.checks > checks + 3, 30)
+        eventually(lambda: not self.lookups, 30)
 
     def is_quiet(self):
         queries = len(self.queries)
@@ -60,6 +62,13 @@ class Sentinels:
 def sentinels(valkeys, monkeypatch):
     sentinels, pop = Sentinels(valkeys[0], valkeys[1]), SentinelPrimary.pop_failed_lookup
 
+    def track_lookup(primary, find=SentinelPrimary.find):
+        sentinels.lookups.append(primary)
+        try:
+            return find(primary)
+        finally:
+            sentinels.lookups.pop()
+
     def count_check(primary):
         sentinels.checks += 1
         return pop(primary)
@@ -68,6 +77,8 @@ def sentinels(valkeys, monkeypatch):
     raw(valkeys[1], "SET", "name", "other")
     monkeypatch.setattr(SentinelPrimary, "_query_one", sentinels.query)
     monkeypatch.setattr(SentinelPrimary, "pop_failed_lookup", count_check)
+    monkeypatch.setattr(SentinelPrimary, "find", track_lookup)
+    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 30)  # no query outlives its lookup
     monkeypatch.setattr(failover_watcher, "_RETRIES_PER_INTERVAL", 250)
     yield sentinels
     redbolt.close()
@@ -91,17 +102,29 @@ def test_the_reporter_is_asked_until_it_answers(sentinels, lock, slow_answers, o
     eventually(sentinels.is_quiet, 10)
 
 
-@pytest.mark.parametrize("reporter_fault", ["slow", "outdated"])
-def test_asking_again_does_not_lead_back_to_the_old_primary(sentinels, lock, reporter_fault):
+@pytest.mark.parametrize(
+    ("second_fault", "later_fault"), [("slow", "slow"), ("outdated", "outdated"), (None, "slow")]
+)
+def test_asking_again_does_not_lead_back_to_the_old_primary(sentinels, lock, second_fault, later_fault):
     sentinels.fail_over([], [])
     eventually(lock.locked, 10)
     eventually(sentinels.is_quiet, 10)
 
     queries = len(sentinels.queries)
-    sentinels.fail_over(["slow"] + [reporter_fault] * ALWAYS, ["slow"] + ["outdated"] * ALWAYS)
+    sentinels.fail_over(["slow", second_fault] + [later_fault] * ALWAYS, ["slow"] + ["outdated"] * ALWAYS)
     eventually(lambda: len(sentinels.queries) >= queries + 3, 10)
     sentinels.wait_for_checks()
     assert lock.locked()
+
+
+def test_a_late_reply_expires_so_that_rebuilt_sentinels_are_followed(sentinels, valkeys, clock):
+    primary = Node.from_url(sentinels.url).discovery
+    sentinels.epoch = 1
+    assert primary.ask_reporter_again(primary.sentinels[0])
+    sentinels.epoch = 0
+    assert primary.find() == (valkeys[1].host, valkeys[1].port)
+    clock(6)
+    assert primary.find() == (valkeys[0].host, valkeys[0].port)
 
 
 @pytest.mark.parametrize(
