@@ -117,6 +117,17 @@ def test_asking_again_does_not_lead_back_to_the_old_primary(sentinels, lock, sec
     assert lock.locked()
 
 
+def test_a_late_reply_hides_neither_an_outage_nor_a_later_failover(sentinels, valkeys):
+    primary = Node.from_url(sentinels.url).discovery
+    assert primary.ask_reporter_again(primary.sentinels[0])
+    sentinels.epoch = 1
+    for faults in sentinels.faults.values():
+        faults.append("slow")
+    with pytest.raises(LookupError, match="no sentinel answers"):
+        primary.find()
+    assert primary.find() == (valkeys[1].host, valkeys[1].port)
+
+
 def test_a_late_reply_expires_so_that_rebuilt_sentinels_are_followed(sentinels, valkeys, clock):
     primary = Node.from_url(sentinels.url).discovery
     sentinels.epoch = 1
