@@ -22,7 +22,7 @@ from tests.support.event_loops import eventually_async
 from tests.support.owners import TaskOwner, ThreadOwner
 from tests.support.proxy import FaultProxy
 
-pytestmark = [pytest.mark.gate, pytest.mark.every_case]
+pytestmark = pytest.mark.every_case
 each_phase = pytest.mark.parametrize("phase", ["handshake", "request", "health check"])
 IDLE_SECONDS = HEALTH_CHECK_IDLE_NS / 1e9 + 1
 
@@ -54,7 +54,8 @@ class Failover:
         for count in (1, 2):  # a lookup begins only when the previous one has ended
             sentinel_failover._refresh_addresses(lock._lock_engine.nodes[0].discovery)
             eventually(lambda count=count: len(self.lookups) >= count, 30)
-        if redbolt.engine(lock).name == "pure":  # the end of a lookup would give it a second chance
+        if redbolt.engine(lock).name == "pure":
+            # Each lookup marks outdated connections as it ends. A late one would hide a lost mark.
             eventually(lambda: lock._lock_engine._nodes[0].resolver._running_lookup.done, 30)
 
     def announce_during_a_call(self, caller, lock):

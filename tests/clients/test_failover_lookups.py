@@ -13,7 +13,7 @@ from redbolt._pure import resolve
 from redbolt.node import Node
 from tests.support.clients import eventually, raw
 
-pytestmark = [pytest.mark.gate, pytest.mark.every_case]
+pytestmark = pytest.mark.every_case
 ALWAYS = 10_000
 
 

@@ -83,14 +83,14 @@ class _FailoverWatcher:
                     self._fast_retry_end_ns = now_ns() + _FAST_RETRY_PERIOD_NS
                     self._announce(address)
 
-    def _next_message(self, address: tuple[str, int]) -> Any:
+    def _next_message(self, address: tuple[str, int]) -> dict[str, Any] | None:
         """Wait one ping interval for a message; return None if there is none.
 
         Meanwhile, ask the sentinel again if it did not answer the lookups after its announcement.
         """
         steps = _RETRIES_PER_INTERVAL if now_ns() < self._fast_retry_end_ns else 1
         for _ in range(steps):
-            message = self._pubsub.get_message(timeout=_PING_INTERVAL / steps)
+            message: dict[str, Any] | None = self._pubsub.get_message(timeout=_PING_INTERVAL / steps)
             if message is not None or self._is_stopped:
                 return message
             if self._primary.pop_failed_lookup():
