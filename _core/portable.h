@@ -211,6 +211,12 @@ static int rb_is_self_connected(int fd) {
     return 1;
 }
 
+/* Write the IP address of a socket address as text. */
+static void rb_address_text(const struct sockaddr_storage *address, char *text, size_t size) {
+    socklen_t length = address->ss_family == AF_INET ? sizeof(struct sockaddr_in) : sizeof(struct sockaddr_in6);
+    if (getnameinfo((const struct sockaddr *)address, length, text, size, NULL, 0, NI_NUMERICHOST)) text[0] = 0;
+}
+
 /* Make a plain recv() on a connected socket block with this timeout, and return whether that succeeded. All
  * other calls use MSG_DONTWAIT. Linux only, because send() ignores that flag on macOS. */
 static inline int rb_let_recv_block(int fd, int64_t nanoseconds) {

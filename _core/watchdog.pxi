@@ -435,6 +435,8 @@ cdef void service_connection(
                 due[0] = min(due[0], now + MS)
             else:
                 due[0] = min(due[0], earliest_connect_ns(node))
+        else:
+            node.unresponsive = 0  # nobody probes the node any longer, so the next request tries it
 
 
 cdef void check_reply_timeout(
@@ -514,7 +516,11 @@ cdef void close_unused() noexcept nogil:
     cdef EngineState* e = watchdog_engines
     cdef int64_t now = rb_now_ns()
     cdef int64_t due
+    cdef int i
     while e != NULL:
+        if e.close_count_at_use != e.close_count:
+            for i in range(e.nodes):
+                e.node[i].unresponsive = 0  # a closed engine probes no node, so its next request tries it
         pthread_mutex_lock(&renewal_mutex)
         if e.renewal_set != NULL and not e.lease_count:
             close_renewal_set(e)

@@ -52,7 +52,7 @@ class Failover:
         """Announce the new primary, and wait until the engine knows its address."""
         self.primary = self.new
         for count in (1, 2):  # a lookup begins only when the previous one has ended
-            sentinel_failover._refresh_addresses(lock._lock_engine.nodes[0].discovery)
+            sentinel_failover._move_engines(lock._lock_engine.nodes[0].discovery)
             eventually(lambda count=count: len(self.lookups) >= count, 30)
         if redbolt.engine(lock).name == "pure":
             # Each lookup marks outdated connections as it ends. A late one would hide a lost mark.

@@ -1,43 +1,45 @@
-"""Makes engines look up the primary again when Sentinel reports a failover."""
+"""Moves the engines to the new primary when its sentinels report a failover."""
 
 from __future__ import annotations
 
 from functools import partial
 
-from redbolt._clients.failover_watcher import stop_watchers, watch
-from redbolt._clients.sentinel import SentinelPrimary, forget_primaries, on_primary_found
-from redbolt._engine.registry import engines, is_in_use, on_close, on_freed
+from redbolt._clients.sentinel import SentinelPrimary, forget_primaries
+from redbolt._clients.sentinel_listener import start_listeners, stop_listeners
+from redbolt._engine.contract import Engine
+from redbolt._engine.registry import engines, on_close, on_freed
 from redbolt.node import Node
 
 __all__ = ["watch_failovers"]
 
 
 def watch_failovers(nodes: tuple[Node, ...]) -> None:
-    """Subscribe to failover events as soon as these nodes' sentinels are first queried. This call
-    itself sends nothing.
-    """
+    """Listen to these nodes' sentinels as soon as they have named a primary. This call sends nothing."""
     for node in nodes:
-        if isinstance(node.discovery, SentinelPrimary):
-            on_primary_found(node.discovery, partial(_watch, node))
+        if isinstance(primary := node.discovery, SentinelPrimary):
+            primary.state.on_found = partial(_listen, primary)
+            primary.state.on_moved = partial(_move_engines, primary)
 
 
-def _watch(node: Node) -> None:
-    # The node is not in use if all engines have been closed.
-    if is_in_use(node) and isinstance(node.discovery, SentinelPrimary):
-        watch(node.discovery, partial(_refresh_addresses, node.discovery))
+def _engines_of(primary: SentinelPrimary) -> list[Engine]:
+    return [engine for engine in engines() if any(node.discovery == primary for node in engine.nodes)]
 
 
-def _refresh_addresses(primary: SentinelPrimary) -> None:
-    for engine in engines():
-        if any(node.discovery == primary for node in engine.nodes):
-            engine.refresh_addresses()
+def _listen(primary: SentinelPrimary) -> None:
+    if any(engine.in_use for engine in _engines_of(primary)):  # not after `redbolt.close`
+        start_listeners(primary)
+
+
+def _move_engines(primary: SentinelPrimary) -> None:
+    for engine in _engines_of(primary):
+        engine.note_move(primary)
 
 
 def _forget_unused() -> None:
     used = {node.discovery for engine in engines() for node in engine.nodes}
-    stop_watchers(used)
+    stop_listeners(used)
     forget_primaries(used)
 
 
-on_close(stop_watchers)
+on_close(stop_listeners)
 on_freed(_forget_unused)

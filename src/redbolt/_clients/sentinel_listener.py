@@ -1,0 +1,140 @@
+"""Keeps asking each sentinel for the primary; see `redbolt._clients.sentinel_state`.
+
+The old primary may keep accepting writes: after a manual failover, it is demoted only seconds later.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Container
+from contextlib import suppress
+from typing import Final
+
+from redis.exceptions import NoPermissionError, RedisError
+
+from redbolt._base import process
+from redbolt._base.background import BackgroundThread, call_in_foreground
+from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
+from redbolt._base.greenlets import shut_down
+from redbolt._base.log import ErrorGuard
+from redbolt._clients.host_lists import Address
+from redbolt._clients.sentinel import SentinelPrimary, read_address
+from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Answer
+
+__all__ = ["start_listeners", "stop_listeners"]
+
+# The failover leader publishes +promoted-slave at once, but +switch-master only after all replicas follow.
+_CHANNELS: Final = ("+switch-master", "+promoted-slave")
+_POLL_INTERVAL: Final = 1.0
+_PING_INTERVAL_NS: Final = 5_000_000_000  # so that no firewall drops an idle subscription
+_RETRY_INTERVAL_NS: Final = 500_000_000  # from the start of a failed attempt, so no pause follows a timeout
+_FAULTS: Final = (RedisError, OSError, ValueError, LookupError)
+
+
+class _Listener:
+    """A background thread with two connections to one sentinel: for its questions, and for events."""
+
+    def __init__(self, primary: SentinelPrimary, sentinel: Address) -> None:
+        self.thread = BackgroundThread(self._run, "redbolt-sentinel")
+        self._primary = primary
+        self._queries = primary.connection(sentinel, max_timeout=ANSWER_TTL_NS / 1e9)
+        self._events = primary.connection(sentinel, max_timeout=_POLL_INTERVAL)
+        self._answer: Answer | None = None  # the last one, if it named the winning address
+        self._may_get_address = True
+        self._heard_ns: int | None = None  # the last sign of life of the subscription, if there is one
+        self._is_stopped = False
+
+    def _run(self) -> None:
+        error_guard = ErrorGuard(f"the thread that listens to {self._primary.label}")
+        while not self._is_stopped:
+            retry_ns = now_ns() + _RETRY_INTERVAL_NS
+            with error_guard, suppress(*_FAULTS):
+                if self._ask() and not self._is_stopped:
+                    self._wait_for_event()
+                    continue
+            sleep_until(retry_ns, unless=lambda: self._is_stopped)
+        self._queries.disconnect()
+        self._events.disconnect()
+
+    def _ask(self) -> bool:
+        """Report the sentinel's answer to the state. Return whether it names the winning address."""
+        asked_ns, state = now_ns(), self._primary.state
+        answer, self._answer, current = self._answer, None, state.current
+        if not (answer and current and answer.address == current.address == self._poll()):
+            answer, _ = self._primary.query(self._queries, self._may_get_address)
+        if state.report(answer, asked_ns):
+            self._answer = answer
+        elif len(self._primary.sentinels) == 1:  # the address may also lead to an up-to-date sentinel
+            self._queries.disconnect()
+        return self._answer is not None
+
+    def _poll(self) -> Address | None:
+        """Ask for the address alone, since the reply that has the epoch describes every service."""
+        if self._may_get_address:
+            self._queries.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._primary.name)
+            try:
+                return read_address(self._queries)
+            except NoPermissionError:
+                self._may_get_address = False
+        return None
+
+    def _wait_for_event(self) -> None:
+        """Wait for one poll interval at most. Return at once after subscribing, as an event may be missed."""
+        heard_ns, self._heard_ns = self._heard_ns, None
+        if heard_ns is None:
+            self._subscribe()
+        elif self._events.can_read(_POLL_INTERVAL):
+            self._events.read_response()
+        elif now_ns() >= heard_ns + _PING_INTERVAL_NS:
+            self._events.send_command("PING")
+            self._events.read_response()  # or an event, which proves as much
+        else:
+            self._heard_ns = heard_ns
+        self._heard_ns = self._heard_ns or now_ns()
+
+    def _subscribe(self) -> None:
+        self._events.disconnect()
+        for channel in _CHANNELS:
+            self._events.send_command("SUBSCRIBE", channel)
+            try:
+                self._events.read_response()
+            except NoPermissionError:
+                self._primary.warn_missing_permission()
+
+    def stop(self) -> None:
+        """Tell the thread to end, and interrupt any blocked read."""
+        self._is_stopped = True
+        call_in_foreground(wake_sleepers)
+        for connection in self._queries, self._events:
+            with suppress(OSError):  # the connection is already closed
+                shut_down(connection._sock, socket.SHUT_RDWR)
+
+
+_listeners: dict[tuple[SentinelPrimary, Address], _Listener] = {}
+
+
+def start_listeners(primary: SentinelPrimary) -> None:
+    """Start a listener for each of the primary's sentinels that has none."""
+    for sentinel in primary.sentinels:
+        if (key := (primary, sentinel)) in _listeners:
+            continue
+        listener = _Listener(primary, sentinel)
+        if _listeners.setdefault(key, listener) is listener:  # threads may race
+            try:
+                listener.thread.start()
+            except RuntimeError:  # no thread can be started: the next lookup tries again
+                _listeners.pop(key, None)
+                raise
+
+
+def stop_listeners(keep: Container[object] = ()) -> None:
+    """Stop the listeners of all primaries that are not in ``keep``."""
+    stopped = [each for key in list(_listeners) if key[0] not in keep and (each := _listeners.pop(key, None))]
+    for listener in stopped:
+        listener.stop()
+    end_ns = now_ns() + _RETRY_INTERVAL_NS
+    for listener in stopped:
+        listener.thread.join(max(0, end_ns - now_ns()) / 1e9)
+
+
+process.on_fork(_listeners.clear)
