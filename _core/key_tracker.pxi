@@ -23,7 +23,7 @@ cdef void resume_tracker(EngineState* e, ConnectionSet* cs, int64_t timers_due_n
         conn_check_descriptor(e, cs, conn)
         late_ns = now - max(timers_due_ns, conn.opened_ns) if CLOSED < conn.state < READY else 0
         if late_ns > MAX_UNPOLLED_NS:
-            conn_close(e, conn)
+            conn_close(e, conn, b"the event loop was blocked while connecting")
             notify(cs, TRACKING_LOST, i, 0, 0)
         elif late_ns > STALL_THRESHOLD_NS:
             conn.opened_ns += late_ns

@@ -215,7 +215,7 @@ cdef bint conn_take_spare(EngineState* e, ConnectionSet* cs, Connection* conn, i
     cdef NodeState* node = e.node[conn.node]
     cdef Connection* spare = pop_spare(node, ahead)
     while spare != NULL and not is_usable(node, spare):
-        close_spare(node, spare)
+        close_spare(node, spare, DISCARD_STALE_SPARE)
         spare = pop_spare(node, ahead)
     if spare == NULL:
         return False
@@ -259,6 +259,7 @@ cdef void move_socket(Connection* source, Connection* target) noexcept nogil:
     target.faults = source.faults
     memcpy(target.verified_variants, source.verified_variants, sizeof(source.verified_variants))
     memcpy(target.loaded_scripts, source.loaded_scripts, sizeof(source.loaded_scripts))
+    memcpy(target.peer, source.peer, PEER_SIZE)
     source.tls = NULL
     source.is_counted = 0
 
@@ -280,7 +281,7 @@ cdef bint conn_lend(EngineState* e, Connection* conn) noexcept nogil:
     ):
         return False
     if not conn.was_accepted:
-        conn_close(e, conn)
+        conn_close(e, conn, b"the server did not accept it")
         return True
     cdef Connection* spare = <Connection*>calloc(1, sizeof(Connection))
     if spare == NULL:
@@ -356,7 +357,8 @@ cdef Connection* pop_spare(NodeState* node, int keep) noexcept nogil:
     return spare
 
 
-cdef void close_spare(NodeState* node, Connection* spare) noexcept nogil:
+cdef void close_spare(NodeState* node, Connection* spare, const char* reason) noexcept nogil:
+    queue_connection_event(node, spare, reason)
     rb_tls_close(spare.tls)
     rb_close(spare.fd)
     uncount_socket(node, spare)
@@ -378,5 +380,5 @@ cdef void close_spares(NodeState* node, bint keeps_one, int64_t idle_ns, int64_t
         else:
             link[0] = spare.next
             node.spares -= 1
-            close_spare(node, spare)
+            close_spare(node, spare, DISCARD_UNUSED)
     pthread_mutex_unlock(&node.mutex)

@@ -674,6 +674,7 @@ cdef void reset_after_fork() noexcept nogil:
     rb_mutex_init(&start_mutex)
     rb_mutex_init(&retired_mutex)
     rb_mutex_init(&server_runs_mutex)
+    rb_mutex_init(&connection_log_mutex)
     watchdog_is_running = watchdog_id = 0
     watchdog_timer = -1
     watchdog_engines = NULL

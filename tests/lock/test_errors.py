@@ -277,7 +277,7 @@ def test_names_in_messages_are_quoted(
         lock.raise_on_release_error = False
         raw(valkey, "DEL", name)
         lock.__exit__(None, None, None)
-    texts += [record.getMessage() for record in caplog.records]
+    texts += [record.getMessage() for record in caplog.records if record.module != "connection_log"]
     assert len(texts) >= 9
     for text in texts:
         assert r"a\r\nERROR forged line\x1b[31m\x00" in text
@@ -292,7 +292,7 @@ def test_server_text_in_an_error_is_printable_and_limited_in_length(engine_kind:
     assert len(str(caught.value)) < 1000
 
 
-def test_waiting_for_a_held_lock_logs_nothing(
+def test_waiting_for_a_held_lock_logs_only_its_connections(
     engine_kind: str, valkey: LocalNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
@@ -301,7 +301,7 @@ def test_waiting_for_a_held_lock_logs_nothing(
                 Lock(valkey.url, "name", engine=engine_kind).acquire(sleep=0.01, blocking_timeout=0.1)
                 is False
             )
-    assert caplog.records == []
+    assert [record for record in caplog.records if record.module != "connection_log"] == []
 
 
 def test_waiting_acquire_queries_the_key_type_only_once(engine_kind: str) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, WINDOWS, select, strerror
+from redbolt._engine import connection_log
 from redbolt._engine.contract import MAX_CLIENTS_ERROR
 from redbolt._pure import descriptors
 from redbolt._pure.descriptors import NO_IDENTITY
@@ -121,6 +122,8 @@ class ConnectionOpener:
         # This connect tests whether the node is still at its connection limit.
         self.tests_connection_limit = False
         self.is_failure_ignored = False  # a failure of this connection does not count against the node
+        # The process generation and the peer's address, from when the socket is open until it is discarded.
+        self._logged_as: tuple[int, str] | None = None
 
     def advance_connect(self, now: int, events: int) -> None:
         """Continue connecting, as far as possible without blocking."""
@@ -313,6 +316,7 @@ class ConnectionOpener:
             self.address_index = self.node.first_address = (
                 self.address_index + self._addresses_tried - 1
             ) % len(self._addresses)
+            self._note_opened(self._addresses[self.address_index])
             self.start_handshake()
 
     def _connect_with_client(self, connector: ClientConnector, address: Address) -> None:
@@ -332,7 +336,16 @@ class ConnectionOpener:
             self.sock = attempt.socket
             self._identity = descriptors.identity(attempt.socket.fileno())
             self.fd = attempt.socket.fileno()
+            self._note_opened(address)
             self.start_handshake()
+
+    def _note_opened(self, address: Address) -> None:
+        peer = ""
+        if isinstance(address[1], tuple):
+            host, port = address[1][:2]
+            peer = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._logged_as = process.generation, peer
+        connection_log.note(self.node.config, peer, None)
 
     def start_handshake(self) -> None:
         """Start the handshake once the socket is open."""

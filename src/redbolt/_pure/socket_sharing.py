@@ -10,6 +10,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
+from redbolt._engine.connection_log import STALE_SPARE
 from redbolt._engine.contract import (
     MAX_CLIENTS_ERROR,
     MAX_REJECTION_BACKOFF_NS,
@@ -96,6 +97,7 @@ class SocketSharing:
             if spare.is_usable():
                 self.waiters.pop(conn, None)
                 return spare
+            spare.cause = STALE_SPARE
             spare.close()
         self.users.discard(conn)
         return None
