@@ -211,10 +211,11 @@ static int rb_is_self_connected(int fd) {
     return 1;
 }
 
-/* Write the IP address of a socket address as text. */
-static void rb_address_text(const struct sockaddr_storage *address, char *text, size_t size) {
+/* Write the IP address of a socket address as text, and return its port. */
+static int rb_address_text(const struct sockaddr_storage *address, char *text, size_t size) {
     socklen_t length = address->ss_family == AF_INET ? sizeof(struct sockaddr_in) : sizeof(struct sockaddr_in6);
     if (getnameinfo((const struct sockaddr *)address, length, text, size, NULL, 0, NI_NUMERICHOST)) text[0] = 0;
+    return ntohs(((const struct sockaddr_in *)address)->sin_port); /* at the same offset for IPv6 */
 }
 
 /* Make a plain recv() on a connected socket block with this timeout, and return whether that succeeded. All

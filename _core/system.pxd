@@ -76,7 +76,7 @@ cdef extern from "portable.h" nogil:
     void rb_no_delay(int)
     void rb_keep_alive(int)
     int rb_is_self_connected(int)
-    void rb_address_text(const sockaddr_storage*, char*, size_t)
+    int rb_address_text(const sockaddr_storage*, char*, size_t)
     bint rb_let_recv_block(int, int64_t)
     int rb_socket_error(int)
     int rb_pipe(int*)
