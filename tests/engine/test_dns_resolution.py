@@ -195,3 +195,20 @@ def test_last_known_address_is_used_while_dns_fails(
 @pytest.mark.heavy
 def test_readonly_on_a_new_connection_causes_a_lookup(run_scenario: RunScenario, two_urls: list[str]) -> None:
     run_scenario("new_loops", old=two_urls[0], new=two_urls[1])
+
+
+@pytest.mark.heavy
+def test_moved_host_name_is_logged_once_for_all_databases(run_scenario, valkeys):
+    old, new = valkeys[0], valkeys[1]
+    assert run_scenario("logged_moves", old=old.port, new=new.port) == [
+        f"several.test:6379: the primary has changed from 127.0.0.1:{old.port} to 127.0.0.1:{new.port}"
+    ]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("api", APIS)
+@pytest.mark.parametrize("answer", ["hang", "no such name"])
+def test_old_primary_is_left_even_if_the_name_of_the_new_one_does_not_resolve(
+    run_scenario, two_urls, api, answer
+):
+    run_scenario("unresolved_primary", api=api, old=two_urls[0], new=two_urls[1], answer=answer)

@@ -8,16 +8,18 @@ import asyncio
 import logging
 import os
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import redbolt
 import redbolt.asyncio
 from tests.support.actors import Actors
-from tests.support.clients import SLACK, raw
+from tests.support.clients import SLACK, eventually, raw
 from tests.support.programs import main
 from tests.support.proxy import FaultProxy
+from tests.support.scripted_sentinels import ScriptedSentinel
 
 URL = "redis://several.test"
 
@@ -180,6 +182,51 @@ def dns_fails(path: str, engine_kind: str, api: str, url: str, answer: str) -> N
             assert raw(url, "EXISTS", "name")
 
 
+def info_lines() -> list[str]:
+    """Return a list to which redbolt's INFO messages are appended from now on."""
+    lines: list[str] = []
+    handler = logging.Handler()
+    handler.emit = lambda record: record.levelno == logging.INFO and lines.append(record.getMessage())
+    logging.getLogger("redbolt").addHandler(handler)
+    logging.getLogger("redbolt").setLevel(logging.INFO)
+    return lines
+
+
+def logged_moves(path: str, engine_kind: str, old: int, new: int) -> list[str]:
+    """Two databases reconnect to an unchanged address, and then to a new one. Returns the INFO messages."""
+    lines = info_lines()
+    for port in old, old, new, new:
+        resolve_to(path, port)
+        for database in 0, 1:
+            with redbolt.Lock(f"{URL}/{database}", "name", engine=engine_kind, node_timeout=5):
+                pass
+        raw(f"redis://127.0.0.1:{port}", "CLIENT", "KILL", "TYPE", "normal")
+    return eventually(lambda: lines)
+
+
+def unresolved_primary(path: str, engine_kind: str, api: str, old: str, new: str, answer: str) -> None:
+    """A sentinel names a new primary by a host name that does not resolve yet. The old one is healthy."""
+    lines = info_lines()
+    Path(path).write_text(f"{answer}\n")
+    raw(new, "SET", "name", "other")
+    first = SimpleNamespace(host="127.0.0.1", port=port_of(old))
+    with ScriptedSentinel("main", first) as sentinel, closing(Actors(api, engine_kind)) as actors:
+        lock = actors.lock_on(f"sentinel://{sentinel.host}:{sentinel.port}/main", node_timeout=0.3)
+
+        def is_locked() -> bool | None:
+            with suppress(redbolt.NodesUnavailable):
+                return lock.locked()
+            return None
+
+        eventually(lambda: is_locked() is False)
+        sentinel.fail_over(SimpleNamespace(host="several.test", port=port_of(new)))
+        eventually(lambda: lines)
+        assert [is_locked(), is_locked()] == [None, None]
+        if answer != "hang":
+            resolve_to(path, port_of(new))
+            eventually(is_locked)
+
+
 if __name__ == "__main__":
     logging.getLogger("redbolt").setLevel(logging.ERROR)  # unreachable servers are expected
     scenarios = (
@@ -192,5 +239,7 @@ if __name__ == "__main__":
         additional_connection,
         alternating_addresses,
         dns_fails,
+        logged_moves,
+        unresolved_primary,
     )
     main({scenario.__name__: scenario for scenario in scenarios})

@@ -1,0 +1,86 @@
+"""The first call of a worker that was idle while its server hung or was replaced."""
+
+import logging
+from contextlib import suppress
+
+import pytest
+
+import redbolt
+from redbolt._local.clients import send_command
+from redbolt.local import LocalCluster
+from tests.support.actors import each_api
+from tests.support.clients import eventually, raw
+
+NAME = "{b}order"  # its slot belongs to the first primary
+
+
+@pytest.fixture
+def hung(actors, proxy):
+    """A lock whose last call has timed out. The server is still silent."""
+    lock = actors.lock_on(proxy.url, timeout=3, node_timeout=0.2)
+    eventually(lambda: answers(lock))
+    proxy.blackhole()
+    with pytest.raises(redbolt.NodesUnavailable):
+        lock.acquire(blocking=False)
+    return lock
+
+
+def answers(lock):
+    with suppress(redbolt.NodesUnavailable):
+        return not lock.locked()
+    return False
+
+
+def is_left_out(lock):
+    try:
+        lock.locked()
+    except redbolt.NodesUnavailable as error:
+        return "left out until it answers again" in str(error)
+    return False
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("closes", [False, True], ids=["idle", "closed"])
+def test_server_that_nobody_probes_any_longer_is_tried(hung, proxy, clock, closes):
+    if closes:
+        redbolt.close()
+    eventually(lambda: clock(10) or not hung._lock_engine.unavailable(), 10)
+    proxy.clear_faults()
+    assert not is_left_out(hung)
+
+
+@each_api
+def test_server_that_is_still_probed_is_left_out(hung):
+    assert is_left_out(hung)
+
+
+def first_primary(server):
+    return next(int(row[2][1]) for row in send_command(server, "CLUSTER", "SLOTS") if row[0] == 0)
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@each_api
+def test_idle_worker_finds_and_logs_the_new_primary_of_a_cluster(actors, clock, caplog):
+    caplog.set_level(logging.INFO, "redbolt")
+    with LocalCluster(node_timeout=60) as cluster:
+        old, *others = cluster
+        [new] = [each for each in others if raw(each, "ROLE")[:3:2] == [b"slave", old.port]]
+        lock = actors.lock_on(cluster.url, NAME)
+        assert not lock.locked()
+        assert not caplog.messages
+
+        old.kill()
+        for _ in range(3):
+            assert not answers(lock)
+            clock(1)
+        eventually(lambda: clock(60) or not lock._lock_engine.unavailable(), 10)
+        send_command(new, "CLUSTER", "FAILOVER", "TAKEOVER")
+        eventually(lambda: all(first_primary(each) == new.port for each in others), 20)
+
+        assert lock.acquire(blocking=False)
+        assert raw(new, "EXISTS", NAME)
+        lock.release()
+        [line] = eventually(lambda: [each for each in caplog.messages if "has changed" in each])
+        assert line.endswith(f"the primary has changed from {old.host}:{old.port} to {new.host}:{new.port}")
+        redbolt.close()
