@@ -1,143 +1,217 @@
-"""A failover is followed even if a lookup of the primary fails, or ends late."""
+"""Which answer of the sentinels a lock follows, if some are outdated, late or missing."""
 
 import socket
-import uuid
+import time
+from itertools import chain, repeat
 
 import pytest
-import redis
 
 import redbolt
-from redbolt._clients import failover_watcher
-from redbolt._clients.sentinel import SentinelPrimary
 from redbolt._pure import resolve
 from redbolt.node import Node
 from tests.support.clients import eventually, raw
+from tests.support.scripted_sentinels import GET_ADDRESS, scripted_service  # noqa: F401
 
-pytestmark = pytest.mark.every_case
-ALWAYS = 10_000
-
-
-class Sentinels:
-    """Two sentinels with scripted answers. The two data servers carry their announcements."""
-
-    def __init__(self, old, new):
-        self.servers, self.name = (old, new), uuid.uuid4().hex
-        self.url = f"sentinel://{old.host}:{old.port},{new.host}:{new.port}/{self.name}"
-        self.epoch = 0  # also the index of the primary
-        self.faults = {old.port: [], new.port: []}  # for each sentinel's next queries
-        self.queries = []
-        self.lookups = []  # those that are running
-        self.checks = 0  # how often the watcher has looked for failed lookups
-
-    def query(self, sentinel):
-        self.queries.append(sentinel)
-        faults = self.faults[sentinel[1]]
-        fault = faults.pop(0) if faults else None
-        if fault == "slow":
-            raise redis.TimeoutError("Timeout reading from socket")
-        epoch = 0 if fault == "outdated" else self.epoch
-        return epoch, sentinel, (self.servers[epoch].host, self.servers[epoch].port)
-
-    def fail_over(self, reporter_faults, other_faults):
-        watcher = failover_watcher._watchers[Node.from_url(self.url).discovery]
-        reporter = next(each for each in self.servers if each.port == watcher._pubsub.connection.port)
-        for server in self.servers:
-            self.faults[server.port] += reporter_faults if server is reporter else other_faults
-        self.epoch = 1
-        assert raw(reporter, "PUBLISH", "+switch-master", f"{self.name} old new")
-
-    def wait_for_checks(self):
-        """Wait until the watcher has had three chances to ask again, and no lookup is running."""
-        checks = self.checks
-        eventually(lambda: self.checks > checks + 3, 30)
-        eventually(lambda: not self.lookups, 30)
-
-    def is_quiet(self):
-        queries = len(self.queries)
-        self.wait_for_checks()
-        return len(self.queries) == queries
+FAILURES = dict.fromkeys(["MASTERS", GET_ADDRESS], "ERR try again")
 
 
-@pytest.fixture
-def sentinels(valkeys, monkeypatch):
-    sentinels, pop = Sentinels(valkeys[0], valkeys[1]), SentinelPrimary.pop_failed_lookup
+@pytest.mark.gate
+@pytest.mark.parametrize("fault", ["silent", "failing", "outdated"])
+def test_one_good_sentinel_is_enough(service, fault):
+    lock = service.lock_on_old()
+    *bad, good = sorted(service.sentinels, key=lambda each: not each.subscriptions())
+    for sentinel in bad:
+        if fault == "silent":
+            sentinel.may_reply.clear()
+        elif fault == "failing":
+            sentinel.errors = FAILURES
 
-    def track_lookup(primary, find=SentinelPrimary.find):
-        sentinels.lookups.append(primary)
-        try:
-            return find(primary)
-        finally:
-            sentinels.lookups.pop()
+    good.fail_over(service.new)
 
-    def count_check(primary):
-        sentinels.checks += 1
-        return pop(primary)
-
-    redbolt.close()
-    raw(valkeys[1], "SET", "name", "other")
-    monkeypatch.setattr(SentinelPrimary, "_query_one", sentinels.query)
-    monkeypatch.setattr(SentinelPrimary, "pop_failed_lookup", count_check)
-    monkeypatch.setattr(SentinelPrimary, "find", track_lookup)
-    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 30)  # no query outlives its lookup
-    monkeypatch.setattr(failover_watcher, "_RETRIES_PER_INTERVAL", 250)
-    yield sentinels
-    redbolt.close()
+    eventually(lock.locked)
+    assert not lock.acquire(blocking=False)
 
 
-@pytest.fixture
-def lock(sentinels, engine_kind):
-    """A lock on the old primary. Its key exists only on the new one."""
-    lock = redbolt.Lock(sentinels.url, "name", engine=engine_kind, node_timeout=30)
+@pytest.mark.slow
+def test_sentinel_that_fails_after_its_announcement_is_asked_until_it_answers(service):
+    sentinel = service.sentinels[0]
+    lock = service.lock_on_old(sentinel)
+    sentinel.errors = FAILURES
+    asked = sentinel.questions.count("MASTERS")
+    sentinel.fail_over(service.new)
+    eventually(lambda: sentinel.questions.count("MASTERS") >= asked + 2)
     assert not lock.locked()
-    eventually(lambda: len(sentinels.queries) >= 4, 30)  # the subscription causes a second lookup
-    eventually(sentinels.is_quiet, 10)
-    return lock
+
+    sentinel.errors = {}
+    eventually(lock.locked)
 
 
-@pytest.mark.parametrize("other_fault", [None, "slow", "outdated"])
-@pytest.mark.parametrize("slow_answers", [0, 3])
-def test_the_reporter_is_asked_until_it_answers(sentinels, lock, slow_answers, other_fault):
-    sentinels.fail_over(["slow"] * slow_answers, [other_fault] * ALWAYS)
-    eventually(lock.locked, 10)
-    eventually(sentinels.is_quiet, 10)
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["failing", "lagging"])
+def test_failover_is_followed_after_a_bad_answer_behind_one_address(service, fault):
+    """The event comes from one sentinel, and the questions go to another, which recovers without an event."""
+    address, leader, other = service.sentinels
+    address.forward_to = lambda: leader
+    lock = service.lock_on_old(address)
+    address.forward_to = lambda: other
+    for peer in set(address.peers) - set(leader.subscriptions()):
+        peer.hang_up()
+    other.errors = FAILURES if fault == "failing" else {}
+    leader.fail_over(service.new)
+    eventually(lambda: len(other.questions) >= 2)
+
+    other.name_primary(service.new, 2)
+    other.errors = {}
+    eventually(lock.locked)
 
 
-@pytest.mark.parametrize(
-    ("second_fault", "later_fault"), [("slow", "slow"), ("outdated", "outdated"), (None, "slow")]
-)
-def test_asking_again_does_not_lead_back_to_the_old_primary(sentinels, lock, second_fault, later_fault):
-    sentinels.fail_over([], [])
-    eventually(lock.locked, 10)
-    eventually(sentinels.is_quiet, 10)
+def test_higher_epoch_wins_even_if_its_answers_are_always_late(service):
+    good = service.sentinels[1]
+    good.name_primary(service.new, 2)
+    good.delay = 0.1
+    eventually(service.lock().locked)
 
-    queries = len(sentinels.queries)
-    sentinels.fail_over(["slow", second_fault] + [later_fault] * ALWAYS, ["slow"] + ["outdated"] * ALWAYS)
-    eventually(lambda: len(sentinels.queries) >= queries + 3, 10)
-    sentinels.wait_for_checks()
+
+def test_outdated_answer_that_arrives_after_a_newer_one_does_not_lead_back(service, clock):
+    good, late, _ = service.sentinels
+    late.may_reply.clear()
+    lock = service.lock_on_old(good, late)
+    eventually(lambda: late.questions)
+    good.fail_over(service.new)
+    eventually(lock.locked)
+
+    good.may_reply.clear()
+    late.may_reply.set()
+    late.wait_until_heard(lambda: clock(0.1))
     assert lock.locked()
 
 
-def test_a_late_reply_hides_neither_an_outage_nor_a_later_failover(sentinels, valkeys):
-    primary = Node.from_url(sentinels.url).discovery
-    assert primary.ask_reporter_again(primary.sentinels[0])
-    sentinels.epoch = 1
-    for faults in sentinels.faults.values():
-        faults.append("slow")
-    with pytest.raises(LookupError, match="no sentinel answers"):
-        primary.find()
-    assert primary.find() == (valkeys[1].host, valkeys[1].port)
+@pytest.mark.parametrize("trouble", [None, "slow", "failing", "primary is down"])
+def test_outdated_sentinel_does_not_lead_back_to_the_old_primary(service, clock, trouble):
+    good, outdated, _ = service.sentinels
+    lock = service.lock_on_old(good, outdated)
+    good.fail_over(service.new)
+    eventually(lock.locked)
+    good.delay = 0.1 if trouble == "slow" else 0
+    good.errors = FAILURES if trouble == "failing" else {}
+    good.flags = "s_down,o_down,master" if trouble == "primary is down" else "master"
+
+    outdated.wait_until_heard(lambda: (outdated.announce(), clock(0.05)))
+    assert lock.locked()
+
+    redbolt.close()  # so the next call needs a lookup
+    clock(0.6)
+    assert lock.locked()
 
 
-def test_a_late_reply_expires_so_that_rebuilt_sentinels_are_followed(sentinels, valkeys, clock):
-    primary = Node.from_url(sentinels.url).discovery
-    sentinels.epoch = 1
-    assert primary.ask_reporter_again(primary.sentinels[0])
-    sentinels.epoch = 0
-    assert primary.find() == (valkeys[1].host, valkeys[1].port)
+@pytest.mark.parametrize("flags", ["master", "s_down,o_down,master"])
+def test_first_lookup_prefers_the_higher_epoch_even_if_its_primary_is_down(service, flags):
+    good, outdated, _ = service.sentinels
+    good.name_primary(service.new, 2)
+    good.flags = flags
+    outdated.delay = 0.05
+    eventually(service.lock(good, outdated).locked)
+
+
+def test_outdated_sentinel_that_answers_first_does_not_lead_back_after_a_pause(service, clock):
+    good, outdated, _ = service.sentinels
+    lock = service.lock_on_old(good, outdated)
+    good.fail_over(service.new)
+    eventually(lock.locked)
+
+    redbolt.close()
+    clock(60)
+    good.delay = 0.1
+    assert lock.locked()
+
+
+@pytest.mark.parametrize("starts_on_new", [False, True])
+def test_tie_keeps_the_address(service, clock, starts_on_new):
+    first, other = (service.new, service.old) if starts_on_new else (service.old, service.new)
+    for sentinel in service.sentinels:
+        sentinel.name_primary(first, 1)
+    lock = service.lock()
+    assert lock.locked() == starts_on_new
+
+    for sentinel in service.sentinels[1:]:
+        sentinel.fail_over(other, epoch=1)
+    for sentinel in service.sentinels[1:]:
+        sentinel.wait_until_heard(lambda sentinel=sentinel: (sentinel.announce(), clock(0.05)))
+        assert lock.locked() == starts_on_new
+
+
+def test_rebuilt_sentinels_are_followed_after_five_seconds_and_not_before(service, clock):
+    sentinel = service.sentinels[0]
+    lock = service.lock_on_old(sentinel)
+    started = time.monotonic()
+    sentinel.wait_until_heard()
+
+    sentinel.fail_over(service.new, epoch=0)
+    for seconds in [1.5, 1.5, 1]:
+        asked = sentinel.questions.count("MASTERS")
+        clock(seconds)
+        eventually(lambda asked=asked: sentinel.questions.count("MASTERS") > asked)
+    assert not lock.locked() or time.monotonic() - started > 1
+
+    clock(1)
+    sentinel.wait_until_heard()
+    assert lock.locked()
+
+
+def test_old_answer_hides_neither_an_outage_nor_a_later_failover(service, clock):
+    """A process without an address fails while no sentinel answers, whatever they said earlier."""
+    sentinel = service.sentinels[0]
+    service.lock_on_old(sentinel)
+    redbolt.close()
     clock(6)
-    assert primary.find() == (valkeys[0].host, valkeys[0].port)
+    sentinel.errors = FAILURES
+    lock = service.lock(sentinel, database=1)
+    with pytest.raises(redbolt.NodesUnavailable, match="no sentinel answers"):
+        lock.locked()
+
+    sentinel.name_primary(service.new, 2)
+    sentinel.errors = {}
+    clock(2)  # ends the pause between attempts to connect
+    assert lock.locked()
 
 
+def test_listener_leaves_an_outdated_sentinel_behind_the_only_address(service, clock):
+    address, good, outdated = service.sentinels
+    good.name_primary(service.new, 2)
+    address.forward_to = lambda: good
+    lock = service.lock(address)
+    assert lock.locked()
+    eventually(good.subscriptions)
+
+    address.forward_to = chain([outdated], repeat(good)).__next__
+    for peer in set(address.peers) - set(good.subscriptions()):
+        peer.hang_up()
+    eventually(lambda: good.announce() or clock(0.05) or outdated.questions)
+
+    good.wait_until_heard(lambda: (good.announce(), clock(0.05)))
+    assert lock.locked()
+
+
+def test_failover_during_a_lookup_is_followed(service, background):
+    """The reply to a reconnect's lookup names the old primary, and arrives after the announcement."""
+    address, good, late = service.sentinels
+    address.forward_to = lambda: good
+    lock = service.lock_on_old(address)
+    good.wait_until_heard()
+    late.may_reply.clear()
+    address.forward_to = chain([late], repeat(good)).__next__
+    raw(service.old, "CLIENT", "KILL", "TYPE", "normal")
+    call = background.submit(lock.locked)
+    eventually(lambda: late.questions)
+
+    good.fail_over(service.new)
+    good.wait_until_heard()
+    late.may_reply.set()
+    call.result(30)
+    assert lock.locked()
+
+
+@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("later_answer", "expected"), [("new", "new"), (None, "old")], ids=["succeeds", "fails"]
 )

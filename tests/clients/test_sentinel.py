@@ -16,11 +16,7 @@ import redis.sentinel
 import redbolt
 import redbolt.asyncio
 from redbolt import Lock, LockLost, NodesUnavailable, SetupError
-from redbolt._clients.failover_watcher import stop_watchers, watch
-from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._engine import sentinel_failover
-from redbolt.local import LocalNode, LocalNodes, LocalSentinels
-from redbolt.node import Node
+from redbolt.local import LocalNode, LocalSentinels
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
 from tests.support.requests import InBackground
@@ -114,42 +110,19 @@ def test_user_without_sentinel_permissions_gets_setup_error(engine_kind: str, gr
 
 
 @pytest.mark.slow
-def test_discovery_skips_a_dead_sentinel_without_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next sentinel is asked immediately."""
+def test_discovery_skips_a_dead_sentinel_without_backoff(
+    engine_kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """redis-py's retries are not used for the sentinels."""
     backoffs: list[float] = []
     monkeypatch.setattr("redis.retry.sleep", backoffs.append)
-    with LocalSentinels() as group:
-        discovery = Node.from_url(group.url).discovery
-        found = discovery.find()
-        for _ in group.sentinels[1:]:
-            [first] = [node for node in group.sentinels if node.port == discovery.ordered_sentinels()[0][1]]
-            first.kill()
-            assert discovery.find() == found
+    with LocalSentinels(3, 0, down_after=30) as group:
+        for sentinel in group.sentinels[1:]:
+            sentinel.kill()
+            with Lock(group.url, "name", blocking=False, engine=engine_kind):
+                assert raw(group.servers[0], "EXISTS", "name")
+            redbolt.close()
     assert backoffs == []
-
-
-def test_discovery_prefers_the_sentinel_with_the_highest_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reply of a sentinel that missed a failover counts only if no other sentinel has a newer one."""
-    replies = {1: (1, "old"), 2: (1, "old"), 3: (1, "old")}
-    discovery = Node.from_url("sentinel://host:1,host:2,host:3/main").discovery
-    switches = []
-
-    def ask_one(primary: SentinelPrimary, sentinel: tuple[str, int]) -> Any:
-        epoch, host = replies[sentinel[1]]
-        if switches and sentinel[1] == 3:  # a failover is announced while this reply is in flight
-            replies[3] = switches.pop()
-            discovery.record_failover(sentinel)
-        return epoch, sentinel, (host, 6379)
-
-    monkeypatch.setattr(SentinelPrimary, "_query_one", ask_one)
-    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 60)
-    assert discovery.find()[0] == "old"
-    switches.append((2, "new"))
-    assert [discovery.find()[0] for _ in range(2)] == ["new", "new"]
-    replies[3] = 1, "old"  # the sentinels have forgotten the failover
-    assert discovery.find()[0] == "old"
-    replies[1] = 5, "newer"
-    assert discovery.find()[0] == "newer"
 
 
 @pytest.mark.slow
@@ -209,81 +182,8 @@ def test_custom_connections_follow_a_manual_failover(group: LocalSentinels) -> N
     eventually(is_on_the_new_primary)
 
 
-def test_sentinels_are_not_asked_for_each_connection(
-    group: LocalSentinels, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The primary's address is cached even if the client's own class opens the connections."""
-    redbolt.close()
-    sentinel = redis.sentinel.Sentinel([("127.0.0.1", node.port) for node in group.sentinels])
-    client = sentinel.master_for("main", redis_connect_func=lambda connection: connection.on_connect())
-    find, lookups, barrier = SentinelPrimary.find, [], threading.Barrier(5)
-
-    def counting_find(primary: SentinelPrimary) -> Any:
-        found = find(primary)
-        lookups.append(found)
-        return found
-
-    def use(name: str) -> None:
-        with Lock(client, name):
-            barrier.wait(10)
-
-    monkeypatch.setattr(SentinelPrimary, "find", counting_find)
-    with Lock(client, "name"):
-        eventually(lambda: len(lookups) >= 2)  # one lookup for the lock, one when the listener starts
-    for used in [InBackground(lambda name=name: use(name)) for name in "abcde"]:
-        used.result()
-    assert len(lookups) < 5
-
-
-def test_failover_announced_during_a_primary_lookup_is_followed(
-    engine_kind: str, group: LocalSentinels, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The failover is announced after the running lookup has found the old primary, but before it returns."""
-    old, new = valkeys[0], valkeys[1]
-    primary, has_answer, may_end = old, threading.Event(), threading.Event()
-
-    def find(_: SentinelPrimary) -> tuple[str, int]:
-        found = primary.host, primary.port
-        has_answer.set()
-        may_end.wait(30)
-        return found
-
-    def is_on(server: LocalNode) -> bool:
-        try:
-            with lock:
-                return bool(raw(server, "EXISTS", "name"))
-        except LockLost:  # the old primary granted the lock
-            return False
-
-    redbolt.close()
-    monkeypatch.setattr(SentinelPrimary, "find", find)
-    lock = Lock(group.url, "name", engine=engine_kind)
-    discovery = Node.from_url(group.url).discovery
-    sentinel_failover._refresh_addresses(discovery)
-    assert has_answer.wait(30)
-    primary = new
-    sentinel_failover._refresh_addresses(discovery)
-    may_end.set()
-    eventually(lambda: is_on(new))
-
-
-def test_one_thread_listens_to_the_sentinels(group: LocalSentinels) -> None:
-    """Several connections may find the primary at once, and each tries to start the listener."""
-    primary, barrier = Node.from_url(group.url).discovery, threading.Barrier(8)
-    stop_watchers()
-
-    def begin() -> None:
-        barrier.wait(10)
-        watch(primary, lambda: None)
-
-    for begun in [InBackground(begin) for _ in range(8)]:
-        begun.result()
-    assert [thread.name for thread in threading.enumerate()].count("redbolt-sentinel") == 1
-    stop_watchers()
-
-
-def test_failover_listener_restarts_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:
-    """The listener also restarts for locks that were created earlier."""
+def test_listeners_restart_after_a_close_and_a_fork(engine_kind: str, group: LocalSentinels) -> None:
+    """The listeners also restart for locks that were created earlier."""
     lock = Lock(group.url, "name", engine=engine_kind)
 
     def listeners() -> int:
@@ -291,7 +191,7 @@ def test_failover_listener_restarts_after_a_close_and_a_fork(engine_kind: str, g
 
     def use(processes: int) -> None:
         with lock:
-            eventually(lambda: listeners() == processes)
+            eventually(lambda: listeners() == processes * len(group.sentinels))
 
     redbolt.close()
     use(1)

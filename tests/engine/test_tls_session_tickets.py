@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import select
 import ssl
-import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,9 +14,6 @@ import redbolt
 from redbolt import admin
 from redbolt._admin.servers import servers
 from redbolt._cli.doctor import examine_nodes
-from redbolt._clients.discovery import PLAIN_HANDSHAKE
-from redbolt._clients.failover_watcher import watch
-from redbolt._clients.sentinel import SentinelPrimary
 from redbolt.local import LocalNode, LocalSentinels
 from tests.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
@@ -88,8 +84,7 @@ def test_sentinel_listener_subscribes_with_early_session_tickets(
     sentinel: tuple[LocalSentinels, TlsProxy],
 ) -> None:
     group, tls = sentinel
-    options = {"ssl": True, "ssl_ca_certs": tls.ca, **PLAIN_HANDSHAKE}
-    has_subscribed = threading.Event()
-    watch(SentinelPrimary("main", ((tls.host, tls.port),), tuple(options.items())), has_subscribed.set)
-    assert has_subscribed.wait(5 * SLACK)
-    assert any(client["sub"] == "2" for client in client_list(group.sentinels[0]))
+    options = {"ssl": True, "ssl_ca_certs": tls.ca}
+    client = redis.sentinel.Sentinel([(tls.host, tls.port)], sentinel_kwargs=options).master_for("main")
+    with redbolt.Lock(client, "order", blocking=False):
+        eventually(lambda: any(each["sub"] == "2" for each in client_list(group.sentinels[0])))
