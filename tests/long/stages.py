@@ -29,6 +29,7 @@ STAGES = (
     Stage("timing", "test-timing", "test-timing ARGS={}"),
     Stage("stalls", "test OPTIONS=--stalls", "test OPTIONS=--stalls=1 ARGS={}"),
     Stage("recovery", "recovery", "recovery ARGS={}"),
+    Stage("failovers", "failovers"),
     Stage("holder-programs", "holder-programs", "holder-programs ARGS={}"),
     Stage("mutants", "mutants"),
     Stage("simulation", "simulate"),

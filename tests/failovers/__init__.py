@@ -1,0 +1,1 @@
+"""Generated failovers on real servers, sentinels and clusters. `make failovers` runs them."""

@@ -1,0 +1,187 @@
+"""Plays one plan: starts its servers and workers, causes its failovers, and collects the violations."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import redis
+
+from tests.failovers import verdicts
+from tests.failovers.agreements import Agreement, Observer
+from tests.failovers.callers import LEASE, Caller, running_workers
+from tests.failovers.cluster import Cluster
+from tests.failovers.plans import Plan
+from tests.failovers.sentinels import SentinelGroup
+from tests.failovers.servers import STEP_TIMEOUT, ask
+from tests.support.clients import eventually
+from tests.support.machine_stalls import StallMonitor, ThreadTimestamp
+from tests.support.timing_checks import TimingFailure
+from tests.support.tls import Certificate
+
+ATTEMPTS = 3
+PASSED, FAILED, INCONCLUSIVE = "passed", "FAILED", "INCONCLUSIVE"
+
+
+@dataclass
+class Outcome:
+    """What a run has shown.
+
+    Attributes:
+        judged: the number of calls that the guarantee covered.
+        gaps: why the run has not tested all of its plan.
+        log: the steps of the run, and the workers' log.
+    """
+
+    plan: Plan
+    judged: int = 0
+    violations: list[str] = field(default_factory=list)
+    gaps: list[str] = field(default_factory=list)
+    log: str = ""
+
+    @property
+    def verdict(self) -> str:
+        if self.violations:
+            return FAILED
+        return INCONCLUSIVE if self.gaps or not self.judged else PASSED
+
+
+def play(plan: Plan, release: str | None = None) -> Outcome:
+    """Run a plan. Only an inconclusive run is repeated, never one with a violation."""
+    if release:  # an earlier release is not compiled
+        plan = plan._replace(workers=tuple(worker._replace(engine="pure") for worker in plan.workers))
+    for _ in range(ATTEMPTS):
+        with tempfile.TemporaryDirectory(prefix="failovers-") as folder:
+            outcome = Run(plan, Path(folder), release).play()
+        if outcome.verdict != INCONCLUSIVE:
+            break
+        print(f"seed {plan.seed} was inconclusive: {'; '.join(outcome.gaps)}", flush=True)
+    return outcome
+
+
+class Run:
+    def __init__(self, plan: Plan, folder: Path, release: str | None) -> None:
+        self._plan, self._folder, self._release = plan, folder, release
+        self._outcome = Outcome(plan)
+        self._origin = time.monotonic()
+        self._log = folder / "log"
+        self._callers: list[Caller] = []
+        self._disconnects: list[float] = []
+
+    def play(self) -> Outcome:
+        self._log.touch()
+        self._monitor = StallMonitor()
+        try:
+            with ExitStack() as stack:
+                self._start(stack)
+                self._disturb()
+        except (TimingFailure, TimeoutError, redis.RedisError) as error:  # the servers', not the workers'
+            self._outcome.gaps.append(str(error))
+        finally:
+            self._monitor.stop()
+        for caller in self._callers:
+            self._judge(caller)
+        self._outcome.log = self._log.read_text(errors="replace")
+        return self._outcome
+
+    def _start(self, stack: ExitStack) -> None:
+        plan = self._plan
+        certificate = Certificate(self._folder) if plan.tls else None
+        kind = Cluster if plan.deployment == "cluster" else SentinelGroup
+        self._deployment = kind(plan, certificate, stack)
+        self._observer = stack.enter_context(Observer(self._deployment))
+        settings = {**self._deployment.settings, "origin": self._origin}
+        workers = running_workers(plan, settings, self._observer, self._log, self._release)
+        self._callers = stack.enter_context(workers)
+        self._deployment.wait_until_ready()
+        eventually(
+            lambda: all(caller.is_ready or caller.crash for caller in self._callers),
+            STEP_TIMEOUT,
+            "each caller has had a lock",
+        )
+
+    def _disturb(self) -> None:
+        plan = self._plan
+        self._deployment.begin_trouble()
+        for index, kind in enumerate(plan.failovers):
+            time.sleep(plan.gap if index else plan.lead)
+            self._fail_over(kind)
+        if self._deployment.is_obscured:
+            time.sleep(1 + plan.lead)
+        self._deployment.end_trouble()
+        self._note(f"the last step for the trouble '{plan.trouble}'")
+
+        if plan.disconnects:
+            time.sleep(1 + plan.lead)
+            primary = self._agreement().primary
+            self._disconnects.append(time.monotonic())
+            ask(primary, "CLIENT", "KILL", "TYPE", "normal")
+            self._disconnects.append(time.monotonic())
+            self._note("the primary has closed its connections")
+        eventually(self._has_seen_enough, STEP_TIMEOUT, "each caller makes calls under the last agreement")
+
+    def _fail_over(self, kind: str) -> None:
+        deployment = self._deployment
+        if isinstance(deployment, Cluster):
+            deployment.wait_until_ready()
+        old = self._agreement().primary
+        self._observer.depose(old, kind)
+        self._note(f"failover '{kind}' of {old.tls_port or old.port}")
+        if kind in ("crash", "restart", "hang"):
+            deployment.down.add(old)
+            old.pause() if kind == "hang" else old.kill()
+        else:
+            deployment.request_failover(old, kind)
+
+        new = self._agreement().primary
+        self._note(f"agreement on {new.tls_port or new.port}")
+        if kind in ("restart", "hang"):
+            time.sleep(self._plan.absence)
+            old.resume() if kind == "hang" else deployment.restart(old)
+            deployment.down.remove(old)
+            self._note("the old primary is back")
+
+    def _agreement(self) -> Agreement:
+        return eventually(lambda: self._observer.current, STEP_TIMEOUT, "an agreement on a new primary")
+
+    def _has_seen_enough(self) -> bool:
+        """Whether each caller has made some calls under the guarantee. Stalls are known only afterwards."""
+        agreement = self._observer.current
+        if not agreement or not agreement.is_binding:
+            return False
+        since = max([agreement.since + agreement.grace, *self._disconnects])
+        return agreement.until > agreement.since + agreement.grace + LEASE + 0.6 and all(
+            caller.crash
+            or sum(since < call.began and call.ended < agreement.until for call in caller.calls) > 2
+            for caller in self._callers
+        )
+
+    def _judge(self, caller: Caller) -> None:
+        outcome = self._outcome
+        judged = [call for call in caller.calls if verdicts.is_judged(call, self._stalled, self._disconnects)]
+        outcome.judged += len(judged)
+        if caller.crash:
+            outcome.violations.append(f"{caller} has stopped: {caller.crash}")
+        elif not any(call.agreement.failovers == len(self._plan.failovers) for call in judged):
+            last = caller.calls[-1].error if caller.calls else None
+            outcome.gaps.append(f"no call of {caller} was judged" + f" ({last})" * bool(last))
+
+        broken = [(call, found) for call in judged if (found := verdicts.violation(call))]
+        for kind in sorted({found.kind for _, found in broken}, reverse=True):
+            (first, found), *others = (each for each in broken if each[1].kind == kind)
+            outcome.violations.append(
+                f"{kind}: {caller}, at {first.began - self._origin:.2f} s, "
+                f"{verdicts.age(first, self._stalled):.1f} s after the agreement, "
+                f"{len(others) + 1} in all: {found.message}"
+            )
+
+    def _stalled(self, start: float, end: float) -> float:
+        running = self._monitor.elapsed_without_stalls(ThreadTimestamp(start, 0), ThreadTimestamp(end, 0))
+        return end - start - running
+
+    def _note(self, step: str) -> None:
+        with self._log.open("a") as log:
+            print(f"{time.monotonic() - self._origin:6.2f} ---- {step}", file=log)

@@ -1,0 +1,85 @@
+"""The seeds that the CI checks run, and the rules by which a run is judged."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.failovers import runs, verdicts
+from tests.failovers.agreements import GRACE, Agreement
+from tests.failovers.callers import Call
+from tests.failovers.plans import draw
+from tests.support.old_release import ROOT
+
+SEEDS = 2, 10, 14, 22
+
+
+@pytest.mark.gate
+@pytest.mark.optional
+@pytest.mark.slow
+def test_workers_follow_generated_failovers():
+    command = [sys.executable, "-m", "tests.failovers", f"--at-once={len(SEEDS)}", *map(str, SEEDS)]
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert run.stdout.endswith(f"{len(SEEDS)} passed\n")
+
+
+def test_the_seeds_of_ci_cover_the_guarantee_and_its_limits():
+    plans = list(map(draw, SEEDS))
+    assert {plan.deployment for plan in plans} == {"sentinel", "cluster"}
+    assert {plan.trouble for plan in plans if not plan.one_address} >= {"silent", "stale"}
+    assert any(plan.one_address and plan.trouble == "silent" for plan in plans)
+    assert any("rebuild" in plan.failovers for plan in plans)
+    for feature in "tls", "forked", "gevent":
+        assert any(getattr(plan, feature) for plan in plans), feature
+    assert any(worker.installed for plan in plans for worker in plan.workers)
+
+
+def verdict_on(began, stall=(0, 0), action="acquire", result="token", error=None, is_on_primary=True):
+    """Judge a call of a tenth of a second, under an agreement from 10 to 20."""
+    agreement = Agreement(None, failovers=1, is_obscured=False, grace=GRACE, since=10, until=20)
+    call = Call(action, began, began + 0.1, agreement, result, error, 0, is_on_primary)
+
+    def stalled(start, end):
+        return max(0, min(end, stall[1]) - max(start, stall[0]))
+
+    if not verdicts.is_judged(call, stalled, []):
+        return "not judged"
+    return getattr(verdicts.violation(call), "kind", "kept")
+
+
+@pytest.mark.parametrize(
+    ("call", "verdict"),
+    [
+        ({"began": 11.6}, "kept"),
+        ({"began": 11.6, "is_on_primary": False}, "safety"),
+        ({"began": 11.4, "is_on_primary": False}, "not judged"),
+        ({"began": 20.0, "is_on_primary": False}, "not judged"),
+        ({"began": 11.6, "is_on_primary": None}, "not judged"),
+        ({"began": 11.6, "is_on_primary": False, "stall": (11, 11.5)}, "not judged"),
+        ({"began": 15.0, "is_on_primary": False, "stall": (14, 15.1)}, "safety"),
+        ({"began": 14.0, "is_on_primary": False, "action": "hold"}, "not judged"),
+        ({"began": 15.0, "is_on_primary": False, "action": "hold"}, "safety"),
+        ({"began": 15.0, "result": None}, "availability"),
+        ({"began": 15.0, "result": None, "action": "release"}, "kept"),
+        ({"began": 15.0, "result": None, "action": "release", "error": "LockLost"}, "availability"),
+        ({"began": 15.0, "result": None, "error": "NodesUnavailable", "stall": (14.5, 15)}, "not judged"),
+    ],
+)
+def test_only_the_grace_period_and_stalls_excuse_a_call(call, verdict):
+    assert verdict_on(**call) == verdict
+
+
+@pytest.mark.parametrize(
+    ("facts", "verdict", "attempts"),
+    [
+        ({"judged": 9}, runs.PASSED, 1),
+        ({"judged": 0}, runs.INCONCLUSIVE, runs.ATTEMPTS),
+        ({"judged": 9, "gaps": ["no election"]}, runs.INCONCLUSIVE, runs.ATTEMPTS),
+        ({"judged": 9, "gaps": ["no election"], "violations": ["safety"]}, runs.FAILED, 1),
+    ],
+)
+def test_only_an_inconclusive_run_is_repeated_and_it_never_passes(facts, verdict, attempts, monkeypatch):
+    plan, played = draw(1), []
+    monkeypatch.setattr(runs.Run, "play", lambda run: played.append(run) or runs.Outcome(plan, **facts))
+    assert (runs.play(plan).verdict, len(played)) == (verdict, attempts)
