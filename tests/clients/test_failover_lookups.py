@@ -65,6 +65,22 @@ def test_failover_is_followed_after_a_bad_answer_behind_one_address(service, fau
     eventually(lock.locked)
 
 
+@pytest.mark.parametrize(("stage", "is_followed"), [("reconf_slaves", True), ("wait_promotion", False)])
+def test_leader_that_lists_the_old_address_with_the_new_epoch_loses_a_tie(service, clock, stage, is_followed):
+    """Before the promotion, the leader's epoch still belongs to the address that it lists."""
+    leader, other, _ = service.sentinels
+    leader.errors = other.errors = {GET_ADDRESS: "NOPERM this user has no permissions to run the command"}
+    lock = service.lock_on_old(leader, other)
+    leader.failover_state = stage
+    leader.name_primary(service.old, 2)
+    leader.wait_until_heard(lambda: (leader.announce(), clock(0.05)))
+
+    other.name_primary(service.new, 2)
+    other.wait_until_heard(lambda: (other.announce(), clock(0.05)))
+
+    assert lock.locked() is is_followed
+
+
 def test_higher_epoch_wins_even_if_its_answers_are_always_late(service):
     good = service.sentinels[1]
     good.name_primary(service.new, 2)

@@ -36,7 +36,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make failovers ARGS=...", description=__doc__)
     parser.add_argument("seeds", nargs="*", type=seed_range, help="such as 7 or 201-400; default: 1-200")
     parser.add_argument("--release", help="run the workers on this earlier release or commit, such as 0.9.0")
-    parser.add_argument("--at-once", type=int, default=min(4 * (os.cpu_count() or 1), 16), metavar="N")
+    parser.add_argument("--at-once", type=int, default=min(3 * (os.cpu_count() or 1), 16), metavar="N")
     parser.add_argument("--plans", action="store_true", help="only print the plans")
     options = parser.parse_args()
     plans = [draw(seed) for seeds in options.seeds or [range(1, 201)] for seed in seeds]

@@ -76,7 +76,11 @@ class Relays:
     async def _serve(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter, port: int) -> None:
         with suppress(OSError), closing(client):
             replies, server = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(self._copy(requests, server, None), self._copy(replies, client, port))
+            downstream = asyncio.create_task(self._copy(replies, client, port))
+            try:
+                await self._copy(requests, server, None)
+            finally:  # or abandoned connections to a silent port would pile up, and slow the others down
+                downstream.cancel()
 
     async def _copy(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, port: int | None) -> None:
         with suppress(OSError), closing(sink):

@@ -70,6 +70,7 @@ class Run:
         self._log = folder / "log"
         self._callers: list[Caller] = []
         self._disconnects: list[float] = []
+        self._unannounced_hangs: list[tuple[float, float]] = []
 
     def play(self) -> Outcome:
         self._log.touch()
@@ -127,7 +128,9 @@ class Run:
         deployment = self._deployment
         if isinstance(deployment, Cluster):
             deployment.wait_until_ready()
-        old = self._agreement().primary
+        else:
+            deployment.wait_until_replaceable(self._agreement().primary)
+        old, began = self._agreement().primary, time.monotonic()
         self._observer.depose(old, kind)
         self._note(f"failover '{kind}' of {old.tls_port or old.port}")
         if kind in ("crash", "restart", "hang"):
@@ -143,6 +146,8 @@ class Run:
             old.resume() if kind == "hang" else deployment.restart(old)
             deployment.down.remove(old)
             self._note("the old primary is back")
+        if kind == "hang" and isinstance(deployment, Cluster):
+            self._unannounced_hangs.append((began, time.monotonic()))
 
     def _agreement(self) -> Agreement:
         return eventually(lambda: self._observer.current, STEP_TIMEOUT, "an agreement on a new primary")
@@ -162,6 +167,9 @@ class Run:
     def _judge(self, caller: Caller) -> None:
         outcome = self._outcome
         judged = [call for call in caller.calls if verdicts.is_judged(call, self._stalled, self._disconnects)]
+        if caller.worker.role == "idle":  # in a cluster, only a timeout reveals a hung primary
+            hangs = self._unannounced_hangs
+            judged = [call for call in judged if not any(start <= call.began <= end for start, end in hangs)]
         outcome.judged += len(judged)
         if caller.crash:
             outcome.violations.append(f"{caller} has stopped: {caller.crash}")

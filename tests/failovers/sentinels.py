@@ -62,6 +62,17 @@ class SentinelGroup:
 
         eventually(know_all, STEP_TIMEOUT, "the sentinels know the replicas and one another")
 
+    def wait_until_replaceable(self, primary: LocalNode) -> None:
+        """Wait until the last failover has ended. Otherwise the sentinels may find no replica to promote."""
+
+        def is_settled() -> bool:
+            replicas = [server for server in self._servers if server not in self.down]
+            return any(has_caught_up(replica, primary) for replica in replicas) and not any(
+                b"failover-state" in self._state(sentinel) for sentinel in self._healthy
+            )
+
+        eventually(is_settled, STEP_TIMEOUT, "the new primary has a replica")
+
     def named_primaries(self) -> set[LocalNode]:
         """The primaries that the healthy sentinels name."""
         ports = set(map(self._named_port, list(self._healthy)))

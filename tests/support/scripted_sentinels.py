@@ -30,6 +30,7 @@ class ScriptedSentinel(ScriptedNode):
     Attributes:
         forward_to: a function that chooses the sentinel of each new connection, as a load balancer does.
         errors: the error that a subcommand of SENTINEL, or a subscription to a channel, gets.
+        failover_state: the stage of the failover that this sentinel leads, if any.
         ignored: the names of the commands that get no reply.
         delay: seconds that each reply takes.
         may_reply: while this event is clear, replies are held back.
@@ -38,7 +39,7 @@ class ScriptedSentinel(ScriptedNode):
     """
 
     def __init__(self, service: str, primary: HasAddress) -> None:
-        self.service, self.flags = service, "master"
+        self.service, self.flags, self.failover_state = service, "master", ""
         self.name_primary(primary, epoch=1)
         self.forward_to: Callable[[], ScriptedSentinel] = lambda: self
         self.errors: dict[str, str] = {}
@@ -125,6 +126,8 @@ class ScriptedSentinel(ScriptedNode):
         if question == GET_ADDRESS:
             return reply([host, port])
         fields = {"name": self.service, "ip": host, "port": port, "flags": self.flags, "config-epoch": epoch}
+        if self.failover_state:
+            fields["failover-state"] = self.failover_state
         return reply([[*chain(*fields.items()), "num-other-sentinels", "2"]])
 
 
