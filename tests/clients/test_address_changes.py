@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import redbolt
+from redbolt._clients.discovery import log_new_primary
 from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
@@ -84,3 +85,10 @@ def test_idle_worker_finds_and_logs_the_new_primary_of_a_cluster(actors, clock, 
         [line] = eventually(lambda: [each for each in caplog.messages if "has changed" in each])
         assert line.endswith(f"the primary has changed from {old.host}:{old.port} to {new.host}:{new.port}")
         redbolt.close()
+
+
+def test_blocked_log_handler_does_not_hold_up_a_lookup(caplog, background):
+    caplog.set_level(logging.INFO, "redbolt")
+    with caplog.handler.lock:
+        background.submit(log_new_primary, "shop", [("old", 1)], [("new", 2)]).result(10)
+    eventually(lambda: caplog.messages == ["shop: the primary has changed from old:1 to new:2"])

@@ -1,5 +1,7 @@
 """Which answer of the sentinels a lock follows, if some are outdated, late or missing."""
 
+import asyncio
+import logging
 import socket
 import time
 from itertools import chain, repeat
@@ -7,6 +9,7 @@ from itertools import chain, repeat
 import pytest
 
 import redbolt
+import redbolt.asyncio
 from redbolt._pure import resolve
 from redbolt.node import Node
 from tests.support.clients import eventually, raw
@@ -79,6 +82,51 @@ def test_leader_that_lists_the_old_address_with_the_new_epoch_loses_a_tie(servic
     other.wait_until_heard(lambda: (other.announce(), clock(0.05)))
 
     assert lock.locked() is is_followed
+
+
+def test_suspended_worker_waits_for_the_good_sentinel_before_it_goes_back(service, clock, caplog, background):
+    caplog.set_level(logging.INFO, "redbolt")
+    good, outdated, _ = service.sentinels
+    lock = service.lock_on_old(good, outdated)
+    good.fail_over(service.new)
+    eventually(lock.locked)
+
+    good.may_reply.clear()
+    looked_up = outdated.questions.count("MASTERS")
+    clock(6)
+    outdated.announce()
+    eventually(lambda: sum("has changed" in line for line in caplog.messages) == 2)
+    call = background.submit(lock.locked)
+    outdated.wait_until_heard(lambda: (outdated.announce(), clock(0.05)))
+    assert outdated.questions.count("MASTERS") > looked_up
+    good.may_reply.set()
+    assert call.result(10)
+
+
+def test_jobs_with_their_own_event_loops_share_a_lookup(service, engine_kind):
+    async def job():
+        assert not await redbolt.asyncio.Lock(service.url(), "name", engine=engine_kind).locked()
+
+    asyncio.run(job())
+    eventually(lambda: all(each.subscriptions() for each in service.sentinels))
+    sentinel, began = service.sentinels[0], time.monotonic()
+    before = len(sentinel.peers)
+    for _ in range(20):
+        asyncio.run(job())
+    assert len(sentinel.peers) - before <= 1 + time.monotonic() - began
+
+
+def test_job_with_its_own_event_loop_uses_the_last_primary_while_all_sentinels_hang(
+    service, engine_kind, clock
+):
+    async def job():
+        return await redbolt.asyncio.Lock(service.url(), "name", engine=engine_kind, node_timeout=5).locked()
+
+    assert not asyncio.run(job())
+    for sentinel in service.sentinels:
+        sentinel.may_reply.clear()
+    clock(2)
+    assert not asyncio.run(job())
 
 
 def test_higher_epoch_wins_even_if_its_answers_are_always_late(service):
@@ -208,13 +256,14 @@ def test_listener_leaves_an_outdated_sentinel_behind_the_only_address(service, c
     assert lock.locked()
 
 
-def test_failover_during_a_lookup_is_followed(service, background):
+def test_failover_during_a_lookup_is_followed(service, clock, background):
     """The reply to a reconnect's lookup names the old primary, and arrives after the announcement."""
     address, good, late = service.sentinels
     address.forward_to = lambda: good
     lock = service.lock_on_old(address)
     good.wait_until_heard()
     late.may_reply.clear()
+    clock(0.6)  # so that the reconnect asks again
     address.forward_to = chain([late], repeat(good)).__next__
     raw(service.old, "CLIENT", "KILL", "TYPE", "normal")
     call = background.submit(lock.locked)

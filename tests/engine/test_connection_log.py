@@ -203,3 +203,31 @@ def test_handler_may_switch_greenlets(valkey: LocalNode) -> None:
     switch = "import logging; logging.getLogger('redbolt').addFilter(lambda record: sleep(0.001) or True)\n"
     expected = [f"MainProcess {discarded(valkey, UNUSED)}", f"MainProcess {opened(valkey)}"]
     assert run(patch + switch + PROGRAM + "redbolt.close()", valkey, "pure") == expected
+
+
+FORK_WITH_THREADS = """
+import redis
+from concurrent.futures import ThreadPoolExecutor
+from tests.support.clients import eventually
+
+def use(lock):
+    barrier.wait()
+    return lock.locked()
+
+if os.fork():
+    os.wait()
+else:
+    barrier, server = threading.Barrier(6), redis.Redis.from_url(sys.argv[1], client_name="child")
+    inherited = {each["id"] for each in server.client_list()}
+    with ThreadPoolExecutor(6) as pool:
+        assert not any(pool.map(use, [lock] * 6))
+    redbolt.close()
+    eventually(lambda: inherited >= {each["id"] for each in server.client_list()})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_threads_of_a_forked_child_set_up_one_engine(valkey: LocalNode, engine_kind: str) -> None:
+    """A second one would keep its connections and renewals after `redbolt.close`."""
+    assert run(PROGRAM + FORK_WITH_THREADS, valkey, engine_kind)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 import threading
+import time
 from collections.abc import Coroutine, Sequence
 from contextlib import closing, suppress
 from typing import Any, Self
 
 SLOW_DELAY = 0.7  # seconds
+MAX_LAG = 0.15
 
 
 class Relays:
@@ -52,6 +54,12 @@ class Relays:
 
         self._listeners.append(self._run(asyncio.start_server(accept, "127.0.0.1", 0)))
         return self._listeners[-1].sockets[0].getsockname()[1]
+
+    def is_responsive(self) -> bool:
+        """Whether the relays keep up. If a busy machine starves them, the workers reach no sentinel."""
+        began = time.monotonic()
+        self._run(asyncio.sleep(0))
+        return time.monotonic() - began < MAX_LAG
 
     def withdraw(self, port: int) -> None:
         """Close the connections to a port and make no new ones, like a load balancer after a health check."""

@@ -74,7 +74,9 @@ class SentinelGroup:
         eventually(is_settled, STEP_TIMEOUT, "the new primary has a replica")
 
     def named_primaries(self) -> set[LocalNode]:
-        """The primaries that the healthy sentinels name."""
+        """The primaries that the healthy sentinels name, if they are reachable."""
+        if not self._relays.is_responsive():
+            return set()
         ports = set(map(self._named_port, list(self._healthy)))
         return {server for server in self._servers if client_port(server) in ports}
 

@@ -40,7 +40,8 @@ class PrimaryState:
     def __init__(self, label: str) -> None:
         self.current: Answer | None = None
         self.asked_ns = 0  # when the newest answer was asked for
-        self.moved_ns = -ANSWER_TTL_NS  # when the address last changed
+        self.settled_ns = 0  # when a lookup last succeeded, or the address changed
+        self.top_epoch = 0  # the highest since that lookup, even if its answers have expired
         self.on_found: Callable[[], object] = lambda: None
         self.on_moved: Callable[[], object] = lambda: None
         self.has_warned = False  # of a missing permission
@@ -51,15 +52,15 @@ class PrimaryState:
     def report(self, answer: Answer, asked_ns: int) -> bool:
         """Record an answer. Return whether it names the winning address."""
         with self.mutex:
-            self.asked_ns = max(asked_ns, self.asked_ns)
+            self.asked_ns, self.top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self.top_epoch)
             self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
             cutoff_ns = self.asked_ns - ANSWER_TTL_NS
             self._answers = {each: at_ns for each, at_ns in self._answers.items() if at_ns > cutoff_ns}
 
             old = (self.current or answer).address
             self.current = winner = max(self._answers, key=lambda each: (each.epoch, each.address == old))
-            if winner.address != old:
-                self.moved_ns = now_ns()
+            if winner.address != old:  # after a pause, an outdated sentinel may merely have answered first
+                self.settled_ns = now_ns() if winner.epoch >= self.top_epoch else 0
 
         if winner.address != old:
             self.on_moved()

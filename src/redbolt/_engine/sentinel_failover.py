@@ -7,7 +7,7 @@ from functools import partial
 from redbolt._clients.sentinel import SentinelPrimary, forget_primaries
 from redbolt._clients.sentinel_listener import start_listeners, stop_listeners
 from redbolt._engine.contract import Engine
-from redbolt._engine.registry import engines, on_close, on_freed
+from redbolt._engine.registry import engines, on_closed, on_freed
 from redbolt.node import Node
 
 __all__ = ["watch_failovers"]
@@ -41,5 +41,5 @@ def _forget_unused() -> None:
     forget_primaries(used)
 
 
-on_close(stop_listeners)
+on_closed(stop_listeners)
 on_freed(_forget_unused)

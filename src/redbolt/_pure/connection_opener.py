@@ -154,7 +154,7 @@ class ConnectionOpener:
         lookup = self._lookup or resolver.addresses(self.node.has_live_socket)
         self._lookup_deadline_ns = 0
 
-        last = resolver.cached_dns_result()
+        last = resolver.last_result()
         if last is not None and not lookup.addresses:
             due_ns = lookup.begun_ns + health_check_timeout_ns(self.node_timeout_ns)
             if lookup.done or now >= due_ns:
