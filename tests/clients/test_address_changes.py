@@ -11,6 +11,8 @@ from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
+from tests.support.proxy import FaultProxy
+from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 
 NAME = "{b}order"  # its slot belongs to the first primary
 
@@ -92,3 +94,22 @@ def test_blocked_log_handler_does_not_hold_up_a_lookup(caplog, background):
     with caplog.handler.lock:
         background.submit(log_new_primary, "shop", [("old", 1)], [("new", 2)]).result(10)
     eventually(lambda: caplog.messages == ["shop: the primary has changed from old:1 to new:2"])
+
+
+@pytest.mark.gate
+def test_probe_of_a_hung_primary_does_not_delay_the_move(service, make, clock, monkeypatch):
+    monkeypatch.setattr("redbolt._pure.maintenance._MAINTENANCE_TIMEOUT_NS", 600_000_000_000)
+    with FaultProxy(service.old) as proxy:
+        sentinel = service.sentinels[0]
+        sentinel.name_primary(proxy, 1)
+        lock = make(service.url(sentinel), node_timeout=0.2)
+        eventually(lambda: answers(lock))
+        proxy.blackhole()
+        opened = proxy.connections
+        assert not answers(lock)
+        eventually(lambda: clock(0.1) or proxy.connections > opened)
+
+        sentinel.fail_over(service.new)
+
+        eventually(lambda: not is_left_out(lock))
+        assert lock.locked()
