@@ -1,5 +1,6 @@
 """The servers of generated programs. When the library's clock jumps, their leases age as well."""
 
+from contextlib import contextmanager
 from math import ceil, inf
 
 from redbolt._base.clock import now_ns
@@ -24,6 +25,11 @@ for _, key in ipairs(redis.call('keys', '*')) do
   end
 end
 """
+_HAS_TOKEN = "return redis.pcall('get', KEYS[1]) == ARGV[1] or redis.pcall('hexists', KEYS[1], ARGV[1]) == 1"
+_FAULTS = {
+    "unconfirmed": ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0"),
+    "cancelled": ("CLIENT PAUSE 60000 WRITE", "CLIENT UNPAUSE"),
+}
 _HELPER_KEYS = (b"unlock_latch", b"fence", b"redisson_lock_token", b"redbolt_commit")
 
 
@@ -66,6 +72,24 @@ class Redis(RedisServers):
     def erase(self):
         for store in self._used:
             store.flushall()
+
+    def erase_on(self, count, lease):
+        """Delete all keys on the first servers. Return how many of the others have the lease."""
+        for store in self._used[:count]:
+            store.flushall()
+        return sum(store.eval(_HAS_TOKEN, 1, lease.key, lease.value) or 0 for store in self._used[count:])
+
+    @contextmanager
+    def failing(self, fault):
+        """Make the servers refuse writes, or hold them back so that a call can be cancelled."""
+        begin, end = _FAULTS[fault]
+        for store in self._used:
+            store.execute_command(*begin.split())
+        try:
+            yield
+        finally:
+            for store in self._used:
+                store.execute_command(*end.split())
 
     def leftovers(self, lock):
         """The keys and renewals of a lock. Counters and the receipts of releases may stay."""

@@ -1,4 +1,4 @@
-"""A Hypothesis state machine that draws the lock objects and the steps of a `Program`.
+"""Hypothesis state machines that draw the lock objects and the steps of a `Program` or a `SharedProgram`.
 
 No rule has a precondition, because a seed must draw the same program on a machine of any speed. A step that
 needs the lock acquires it first, and a step that does not apply to the lock type does nothing.
@@ -9,6 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from .model import Options
 from .program import Program
+from .shared import SharedProgram
 
 objects = st.integers(0, 2)
 options = st.builds(
@@ -78,9 +79,43 @@ class Holder(RuleBasedStateMachine):
     def wait(self, index, seconds):
         self.program.run(Program.wait, index, seconds)
 
-    @rule(index=objects)
-    def delete_key(self, index):
-        self.program.run(Program.delete_key, index)
+    @rule(index=objects, servers=st.integers(1, 3))
+    def delete_key(self, index, servers):
+        self.program.run(Program.delete_key, index, servers)
+
+    def teardown(self):
+        if self.program is not None:
+            self.program.close()
+
+
+class Jobs(RuleBasedStateMachine):
+    def __init__(self, setting):
+        super().__init__()
+        self.setting, self.program = setting, None
+
+    @initialize(
+        lock_type=st.runner().flatmap(lambda self: st.sampled_from(SharedProgram.types_in(self.setting))),
+        api=st.sampled_from(["threads", "tasks"]),
+        is_renewed=st.booleans(),
+    )
+    def create_lock(self, lock_type, api, is_renewed):
+        self.program = SharedProgram(self.setting, self.setting.types[lock_type], api, is_renewed)
+
+    @rule(job=objects, is_block=st.booleans())
+    def acquire(self, job, is_block):
+        self.program.run(SharedProgram.acquire, job, is_block)
+
+    @rule(job=objects)
+    def release(self, job):
+        self.program.run(SharedProgram.release, job)
+
+    @rule(job=objects, fault=st.sampled_from(["cancelled", "unconfirmed"]))
+    def fail_to_release(self, job, fault):
+        self.program.run(SharedProgram.release, job, fault)
+
+    @rule(job=objects, how=st.sampled_from(["in time", "by a heartbeat"]), cleans_up=st.booleans())
+    def lose(self, job, how, cleans_up):
+        self.program.run(SharedProgram.lose, job, how, cleans_up)
 
     def teardown(self):
         if self.program is not None:

@@ -1,7 +1,8 @@
 """One holder that uses three lock objects of one name. Each step is checked against the models.
 
-Real time passes too, so a stall of the machine can end a short lease. A failure after such a stall ends the
-program without failing the test. Two holders always fail it.
+Real time passes too, so a stall of the machine can end a short lease. A failure after a stall that
+`StallMonitor` has seen ends the program without failing the test. Time inside redbolt excuses nothing, and
+two holders always fail the test.
 """
 
 import itertools
@@ -19,6 +20,7 @@ from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
 from tests.conformance.lock_types import BY_NAME
 from tests.support.clients import SLACK
+from tests.support.machine_stalls import ThreadTimestamp
 
 from .model import Options, SessionModel
 
@@ -71,6 +73,7 @@ class Program:
     """Attributes:
     retakes: after a loss, acquire the lock again at once, and skip the releases of the lost lease.
     users: the objects that have acquired or adopted the current lease.
+    copies: on how many servers a RedLock's key has outlasted the last deletion.
     notified: how often each object's ``on_lost`` was called; ``must_notify`` and ``may_notify`` bound it.
     """
 
@@ -79,7 +82,7 @@ class Program:
         self.name, self.is_async, self.retakes = f"order:{next(_numbers)}:", api == "tasks", retakes
         self.is_reentrant = "re-entry" in lock_type.features
         self.backend.use(lock_type)
-        self.actor, self.other_actor = setting.actors[api]
+        self.actor, self.other_actor = setting.actors[api][:2]
         self.options = [self._accepted(each, index) for index, each in enumerate(drawn)]
         self.locks = [self._new_lock(getattr(self.backend, api), each) for each in self.options]
         rival_type = BY_NAME["write"] if lock_type.name == "read" else lock_type
@@ -87,9 +90,10 @@ class Program:
 
         self.entries, self.users, self.view, self.sales = [], set(), None, 0
         self.notified, self.must_notify, self.may_notify = Counter(), Counter(), Counter()
-        self.is_deleted = self.has_had_loss = self.has_failed = False
+        self.is_deleted = self.has_failed = False
+        self.losses = self.copies = 0
         self.shortest_validity = min(1, *(each.lease for each in self.options))
-        self.longest_stall, self.progressed = 0, time.monotonic()
+        self.began = ThreadTimestamp.now()
         setting.warnings.clear()
 
     def _accepted(self, drawn, index):
@@ -122,14 +126,17 @@ class Program:
         try:
             step(self, *arguments)
             self._check()
-            self._note_progress()
         except BaseException as error:
             self.has_failed = True
-            self._note_progress()
-            has_stalled = self.longest_stall > self.shortest_validity / 4
-            if not has_stalled or not isinstance(error, (AssertionError, redbolt.LockError)):
+            if not isinstance(error, (AssertionError, redbolt.LockError)) or not self._has_stalled():
                 raise
             self.setting.counts["ended by a stall"] += 1
+
+    def _has_stalled(self):
+        ended = ThreadTimestamp.now()
+        self.setting.stalls.restart()
+        running = self.setting.stalls.elapsed_without_stalls(self.began, ended)
+        return ended.at - self.began.at - running > self.shortest_validity / 4
 
     def close(self):
         self.setting.counts["programs"] += 1
@@ -158,7 +165,9 @@ class Program:
         with self._expecting("release", entry.index, may_miss_loss=not entry.is_transaction):
             self._call_release(entry, elsewhere)
             self.sales += entry.is_transaction
-        if self.is_deleted and not self.entries:
+        if self.is_deleted and not self.entries and self.copies:
+            self.is_deleted = False  # the token on one server is enough for a release
+        elif self.is_deleted and not self.entries:
             assert not self.options[entry.index].confirm_release, "the release has not reported the loss"
             self._handle_loss()
 
@@ -206,10 +215,14 @@ class Program:
                 return
             self._jump(self._next_jump(end - now()))
 
-    def delete_key(self, index):
+    def delete_key(self, index, servers):
+        """Delete the key on that many of a RedLock's three servers. Any other lock loses its only key."""
         self._holding(index)
         self._check()
-        if self.entries:
+        if self.entries and self.type.needs == "quorum":
+            self.copies = self.backend.erase_on(servers, self.view.leases[0])
+            self.is_deleted |= self.copies < 2
+        elif self.entries:
             self.is_deleted, self.sales = True, 0
             self.backend.erase()
             if self.backend.has_watches:
@@ -221,7 +234,13 @@ class Program:
             self._check()
         assert self._is_free(), "the lock is not free after its last release"
         assert self.notified <= self.may_notify, "on_lost was called too often"
-        assert self.has_had_loss or not [line for line in self.setting.warnings if self.name in line]
+        self._wait_until(lambda: len(self._loss_warnings()) >= self.losses, "each loss is logged")
+        assert len(self._loss_warnings()) == self.losses, "a loss is logged twice"
+        assert self.losses or not [line for line in self.setting.warnings if self.name in line]
+
+    def _loss_warnings(self):
+        """The warnings for this name, and not for the second member of a MultiLock."""
+        return [line for line in self.setting.warnings if "LockLost:" in line and f"'{self.name}'" in line]
 
     # ---- calls ----
 
@@ -314,12 +333,7 @@ class Program:
         deadline = time.monotonic() + 10 * SLACK
         while not is_done():
             assert time.monotonic() < deadline, f"timed out until {what}"
-            self._note_progress()
             time.sleep(POLL_INTERVAL)
-
-    def _note_progress(self):
-        previous, self.progressed = self.progressed, time.monotonic()
-        self.longest_stall = max(self.longest_stall, self.progressed - previous)
 
     # ---- checks ----
 
@@ -386,13 +400,13 @@ class Program:
         assert not self._is_any_held()
         leases = self.view.leases if self.view else []
         self._wait_until(lambda: self.backend.is_idle(leases), "the release is answered")
-        if not self.has_had_loss:  # a lost lease may leave keys that expire
-            lock = members(self.locks[0])[0]
-            self._wait_until(lambda: not self.backend.leftovers(lock), "no key and no renewal is left")
+        lock = members(self.locks[0])[0]
+        self._wait_until(lambda: not self.backend.leftovers(lock), "no key and no renewal is left")
 
     def _handle_loss(self, was_retaken=False):
         """Check the four indicators of a loss, and that the lock can be acquired again."""
-        was_deleted, self.is_deleted, self.has_had_loss = self.is_deleted, False, True
+        was_deleted, self.is_deleted = self.is_deleted, False
+        self.losses += 1
         listeners = {index for index in self.users if self.options[index].on_lost is not None}
         self.may_notify.update(listeners)
         self.must_notify.update(listeners & {entry.index for entry in self.entries})

@@ -1,4 +1,4 @@
-"""Generated programs of one holder, checked against the manual. `make holder-programs` runs many more."""
+"""Generated programs of lock holders, checked against the manual. `make holder-programs` runs many more."""
 
 import logging
 import os
@@ -15,10 +15,11 @@ from tests.conformance.lock_types import BY_NAME
 from tests.conformance.servers import DEPLOYMENTS
 from tests.support.actors import Actor
 from tests.support.async_in_thread import LoopThread
+from tests.support.machine_stalls import StallMonitor
 from tests.support.owners import TaskOwner, ThreadOwner
 
 from . import backends
-from .machine import Holder
+from .machine import Holder, Jobs
 
 PROGRAMS = int(os.environ.get("HOLDER_PROGRAMS", "120"))
 SEED = int(os.environ.get("HOLDER_SEED", "0"))
@@ -26,6 +27,7 @@ NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write r
 TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]
 
 pytestmark = [
+    pytest.mark.parametrize("machine", [Holder, Jobs], ids=["alone", "shared"]),
     pytest.mark.timeout(300 + PROGRAMS),
     # Hypothesis looks for the owner of its own generator with gc.get_referrers, which skips frozen objects.
     pytest.mark.filterwarnings("ignore:It looks like `register_random`"),
@@ -34,13 +36,14 @@ pytestmark = [
 
 @dataclass
 class Setting:
-    """What all programs of a test share. ``actors`` has two threads and two tasks."""
+    """What all programs of a test share. ``actors`` has three threads and three tasks."""
 
     backend: object
     types: dict
     clock: object
     actors: dict
     warnings: list
+    stalls: StallMonitor
     counts: Counter = field(default_factory=Counter)
 
 
@@ -59,9 +62,9 @@ def types_on(server_fixture):
     return {each.name: replace(each, features=deployment.features(each)) for each in offered}
 
 
-def run_programs(backend, server_fixture, clock, count):
+def run_programs(backend, server_fixture, clock, count, machine):
     limits = settings(
-        max_examples=count,
+        max_examples=count if machine is Holder else max(count // 10, min(count, 60)),
         stateful_step_count=12,
         deadline=None,
         database=None,
@@ -71,32 +74,37 @@ def run_programs(backend, server_fixture, clock, count):
     )
     with closing(backend), closing(LoopThread()) as loop, recorded_warnings() as lines, ExitStack() as stack:
         actors = {
-            "threads": [Actor(stack.enter_context(ThreadOwner())) for _ in range(2)],
-            "tasks": [Actor(stack.enter_context(TaskOwner(loop))) for _ in range(2)],
+            "threads": [Actor(stack.enter_context(ThreadOwner())) for _ in range(3)],
+            "tasks": [Actor(stack.enter_context(TaskOwner(loop))) for _ in range(3)],
         }
-        setting = Setting(backend, types_on(server_fixture), clock, actors, lines)
-        run_state_machine_as_test(seed(SEED)(lambda: Holder(setting)), settings=limits)
+        stack.callback((stalls := StallMonitor()).stop)
+        setting = Setting(backend, types_on(server_fixture), clock, actors, lines, stalls)
+        run_state_machine_as_test(seed(SEED)(lambda: machine(setting)), settings=limits)
 
     print(f"seed {SEED}: {dict(setting.counts)}")
     assert setting.counts["ended by a stall"] < count / 5
 
 
 @pytest.mark.parametrize("server_fixture", ["valkeys"])
-def test_a_holder_on_valkey_behaves_as_the_manual_says(forced_engine, servers, server_fixture, clock):
-    run_programs(backends.Redis(list(servers)[:3]), server_fixture, clock, PROGRAMS)
+def test_a_holder_on_valkey_behaves_as_the_manual_says(
+    forced_engine, servers, server_fixture, clock, machine
+):
+    run_programs(backends.Redis(list(servers)[:3]), server_fixture, clock, PROGRAMS, machine)
 
 
 @pytest.mark.optional
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("server_fixture", ["postgresql", "mariadb"])
-def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixture, clock):
-    run_programs(backends.Database(servers), server_fixture, clock, max(PROGRAMS // 40, 30))
+def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixture, clock, machine):
+    run_programs(backends.Database(servers), server_fixture, clock, max(PROGRAMS // 40, 30), machine)
 
 
 @pytest.mark.peers
 @pytest.mark.gate
 @pytest.mark.parametrize("server_fixture", ["zookeepers"])
-def test_a_holder_on_zookeeper_behaves_as_the_manual_says(servers, server_fixture, clock, monkeypatch):
+def test_a_holder_on_zookeeper_behaves_as_the_manual_says(
+    servers, server_fixture, clock, monkeypatch, machine
+):
     # The backend sends the heartbeats, since a jump of the clock would time out one that is under way.
     monkeypatch.setattr("redbolt._zookeeper.session.Session._send_heartbeat", lambda session: None)
-    run_programs(backends.ZooKeeper(servers), server_fixture, clock, max(PROGRAMS // 80, 20))
+    run_programs(backends.ZooKeeper(servers), server_fixture, clock, max(PROGRAMS // 80, 20), machine)

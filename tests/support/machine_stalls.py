@@ -51,6 +51,9 @@ class StallMonitor:
 
     def __init__(self) -> None:
         self._spans: list[tuple[float, float]] = []
+        self._start()
+
+    def _start(self) -> None:
         self._monitor = subprocess.Popen(
             [sys.executable, "-I", "-S", "-c", _MONITOR_PROGRAM],
             stdin=subprocess.PIPE,
@@ -58,6 +61,11 @@ class StallMonitor:
         )
         assert self._monitor.stdout is not None
         assert self._monitor.stdout.readline() == b"\n", "the stall monitor has not started"
+
+    def restart(self) -> None:
+        """Collect the stalls so far, and go on recording."""
+        self.stop()
+        self._start()
 
     def stop(self) -> None:
         """End the monitor process and collect the stalls that it recorded."""
