@@ -28,7 +28,7 @@ cdef class LeaseFields:
     # Fields that track the release or loss of the lease.
     cdef public object on_lost, receipt_key, _end_event
     cdef public int _loss_code
-    cdef public bint release_unknown, _is_handed_off, _awaited, _awaits_retry
+    cdef public bint release_unknown, _is_handed_off, _awaited, _awaits_retry, _is_written_off
 
     def _set_defaults(self):
         self.set_defaults()
@@ -61,6 +61,7 @@ cdef class LeaseFields:
         self._is_handed_off = False
         self._awaited = False
         self._awaits_retry = False
+        self._is_written_off = False
         return 0
 
 

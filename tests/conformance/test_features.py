@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 from redis.exceptions import LockNotOwnedError
 
+import redbolt
 from redbolt import LockLost, LockNotOwned, NodesUnavailable
 from tests.conformance.cases import rule
 from tests.conformance.entry_styles import GUARDS
@@ -269,3 +270,27 @@ def test_fences_rise_after_the_servers_have_lost_their_data(scenario):
         fences.append(leave_with_fences(scenario.enter(*entry)))
         scenario.servers.erase()
     assert_rising(fences)
+
+
+# ---- a loss that no release reports ----
+
+
+@rule("keys", features={"on_lost"})
+@pytest.mark.parametrize("releases", [False, True], ids=["skips its release", "releases"])
+def test_loss_that_held_shows_is_logged_and_counted_once(scenario, clock, caplog, request, releases):
+    lock, events = scenario.lock(scenario.name), []
+    request.addfinalizer(redbolt.observe(lambda event: events.append(event.what)))
+    with scenario.caller() as holder:
+        assert holder.do(lock.acquire)
+        assert holder.do(lambda: lock.held)
+        lose_all_locks(scenario, clock)
+        eventually(lambda: holder.do(lambda: all(each.lost for each in members(lock))))
+        assert not holder.do(lambda: lock.held or lock.held)
+        if releases:
+            with pytest.raises(LockLost):
+                holder.do(lock.release)
+
+        logged = [record for record in caplog.records if record.name == "redbolt.lost"]
+        assert len(logged) == events.count("lost") == len(members(lock))
+        with suppress(LockNotOwned):
+            holder.do(lock.release)

@@ -24,6 +24,7 @@ from tests.support.clients import eventually
 PROGRAMS = 100 if os.environ.get("REDBOLT_EVERY_VARIANT") else 10
 SEED = os.environ.get("STREAM_SEED", "0")
 STYLES = ("async with", "acquire", "wrapper with", "wrapper acquire")
+LATE = "late acquire"  # it is a task of its own, which ends after the task of its step
 ENDINGS = ("returns", "raises", "is cancelled")
 MOMENTS = ("after its step", "before a nested block", "in a nested block", "after the stream")
 
@@ -39,12 +40,12 @@ def _frequent_polls(monkeypatch):
     monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.005)
 
 
-def run_each(scenario, program):
+def run_each(scenario, program, count=PROGRAMS):
     """Run ``program(chance)`` for each seed in one event loop."""
 
     async def run():
         try:
-            for number in range(PROGRAMS):
+            for number in range(count):
                 chance = random.Random(f"{SEED} {scenario.type.name} {number}")
                 await asyncio.wait_for(program(chance), 3 * TIMEOUT)
         finally:
@@ -57,6 +58,13 @@ async def until(condition):
     async with asyncio.timeout(TIMEOUT):
         while not condition():
             await asyncio.sleep(0.001)
+
+
+async def next_poll():
+    """Wait until the resting generators have been looked at."""
+    polls = []
+    idle_blocks.add_periodic_check(lambda: polls.append(None) or len(polls) > 1)
+    await until(lambda: len(polls) > 1)
 
 
 async def is_free(scenario):
@@ -112,6 +120,11 @@ async def wrapper(lock, style):
         await lock.release()
 
 
+async def after(task, call):
+    await asyncio.wait([task])
+    return await call
+
+
 @dataclass
 class Step:
     """Attributes:
@@ -133,7 +146,7 @@ class Stream:
         self.scenario, self.clock, self.caplog = scenario, clock, caplog
         can_nest = "re-entry" in scenario.type.features
         self.has_lease = "renewal" in scenario.type.features
-        self.style, self.ending, self.moment = map(chance.choice, (STYLES, ENDINGS, MOMENTS))
+        self.style, self.ending, self.moment = map(chance.choice, ((*STYLES, LATE), ENDINGS, MOMENTS))
         self.finale = chance.choice(["is exhausted", "is closed", "raises", "is cancelled", "is dropped"])
         self.steps = [
             Step(
@@ -154,8 +167,13 @@ class Stream:
 
     async def chunks(self):
         lock = self.scenario.lock(self.scenario.name)
-        is_bare = self.style == "acquire"
-        assert not is_bare or await lock.acquire()
+        is_bare = self.style in ("acquire", LATE)
+        if self.style == LATE:
+            acquiring = asyncio.ensure_future(after(self.first.task, lock.acquire()))
+            yield "queued"
+            assert await acquiring
+        elif is_bare:
+            assert await lock.acquire()
         try:
             async with (
                 nullcontext()
@@ -164,9 +182,7 @@ class Stream:
                 if self.style == "async with"
                 else wrapper(lock, self.style)
             ):
-                self.leases = [
-                    getattr(each, "lease", None) or each._own_claim().grant for each in members(lock)
-                ]
+                self.note_leases(lock)
                 yield 0
                 for number, step in enumerate(self.steps, 1):
                     if step.nested and self.may_reenter():
@@ -176,6 +192,9 @@ class Stream:
         finally:
             if is_bare:
                 await lock.release()
+
+    def note_leases(self, lock):
+        self.leases = [getattr(each, "lease", None) or each._own_claim().grant for each in members(lock)]
 
     def may_reenter(self):
         is_first = asyncio.current_task() is self.first.task
@@ -224,6 +243,9 @@ class Stream:
         stream = self.chunks()
         try:
             await self.first.do(stream.__anext__)
+            if self.style == LATE:
+                await self.first.finish(self.ending)
+                await self.consumer(1).do(stream.__anext__)
             self.reach("after its step")
             for step, ending in zip(self.steps, self.endings, strict=True):
                 if step.lets_time_pass:
@@ -293,6 +315,37 @@ class Stream:
 @rule(applies_to=is_exclusive, callers=["tasks"])
 def test_stream_excludes_others_while_it_advances_and_frees_its_lock_at_its_end(scenario, clock, caplog):
     run_each(scenario, lambda chance: Stream(scenario, clock, caplog, chance).run())
+
+
+@rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
+def test_provider_that_yields_once_keeps_its_lock_however_its_first_task_ends(scenario, clock, caplog):
+    async def program(chance):
+        stream = Stream(scenario, clock, caplog, chance)
+
+        async def provider():
+            lock = scenario.lock(scenario.name)
+            assert await lock.acquire()
+            try:
+                stream.note_leases(lock)
+                yield
+            finally:
+                await lock.release()
+
+        resource = provider()
+        await stream.first.do(resource.__anext__)
+        await stream.first.finish(stream.ending)
+        for _ in range(4):
+            await stream.let_a_renewal_pass()
+            await next_poll()
+        assert not caplog.records, stream.ending
+        assert not await is_free(scenario)
+
+        await stream.consumer(1).do(resource.aclose)
+        assert await is_free(scenario)
+        for consumer in stream.consumers:
+            await consumer.finish()
+
+    run_each(scenario, program, PROGRAMS // 3)
 
 
 @rule(applies_to=is_exclusive, callers=["tasks"])

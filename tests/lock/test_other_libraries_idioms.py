@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import inspect
 import pickle
 from datetime import timedelta
 from decimal import Decimal
@@ -270,15 +271,18 @@ def test_local_attribute_is_read_only_unless_a_subclass_assigns_its_own() -> Non
 
 
 @pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
-def test_timeout_keyword_of_every_acquire_names_blocking_timeout(api) -> None:
-    for target in (
-        api.MultiLock(api.Lock(URL, "one"), api.Lock(URL, "two")),
-        api.PlainSemaphore(URL, "name"),
-        api.Semaphore(URL, "name", 2),
-        api.RateLimiter(URL, "name", "5/s"),
-    ):
-        with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
-            asyncio.run(target.acquire(timeout=1))
+def test_timeout_keyword_of_a_semaphore_names_blocking_timeout(api) -> None:
+    with pytest.raises(TypeError, match=r"'timeout': .*blocking_timeout="):
+        asyncio.run(api.Semaphore(URL, "name", 2).acquire(timeout=1))
+
+
+@pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])
+@pytest.mark.parametrize("name", ["MultiLock", "PlainSemaphore", "RateLimiter"])
+def test_signature_of_acquire_refuses_an_unknown_keyword(api, name) -> None:
+    """Type checkers hold subclasses to it, and ``create_autospec`` checks calls with it."""
+    acquire = inspect.signature(getattr(api, name).acquire)
+    with pytest.raises(TypeError, match="timeout"):
+        acquire.bind(None, timeout=1)
 
 
 @pytest.mark.parametrize("api", [redbolt, redbolt.asyncio], ids=["threads", "tasks"])

@@ -1,5 +1,7 @@
 """``owned()`` records a loss only if a quorum is impossible and the holder has not begun a release."""
 
+from functools import partial
+
 import pytest
 
 import redbolt
@@ -7,6 +9,7 @@ from redbolt import LockLost, NodesUnavailable
 from redbolt._engine.drivers import run
 from redbolt._holders.callers import calling_thread
 from redbolt._operations.queries import check_owned
+from tests.support.actors import each_api
 from tests.support.all_nodes import run_on_all, wait_for_writes
 from tests.support.clients import SLACK, eventually, raw
 
@@ -14,8 +17,8 @@ NAME = "name"
 TIMEOUT = 10 * SLACK
 
 
-def owned_with_pauses(lock, before_request=lambda: None, after_reply=lambda: None):
-    """Run ``owned()``, and call the two functions where another thread could run."""
+def owned_with_pauses(lock, before_request=lambda: None, after_reply=lambda: None, requests=1):
+    """Run ``owned()``, and call the two functions before its first request and after its last reply."""
     engine = lock._lock_engine
 
     def paused():
@@ -23,6 +26,8 @@ def owned_with_pauses(lock, before_request=lambda: None, after_reply=lambda: Non
         request = next(operation)
         before_request()
         yield request
+        for _ in range(requests - 1):
+            yield next(operation)
         after_reply()
         return (yield from operation)
 
@@ -48,6 +53,24 @@ def test_refused_owned_logs_the_loss_once(make, valkey, caplog):
         assert not lock.owned()
         assert caplog.messages == ["LockLost: lock 'name' is lost: its token is gone from the servers"]
     assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize(
+    ("lock_type", "read", "stale_reply"),
+    [("Lock", "GETRANGE", b"$0\r\n\r\n"), ("ReentrantLock", "HEXISTS", b":0\r\n")],
+)
+@each_api
+def test_refusal_by_a_lagging_replica_leaves_the_lease_as_it_was(
+    actors, valkey, proxy, caplog, lock_type, read, stale_reply
+):
+    with actors.lock_on(proxy.url, NAME, 900, lock_type) as lock:
+        raw(valkey, "PEXPIRE", NAME, 500_000)
+        proxy.fake_reply(read, stale_reply)
+        assert lock.owned()
+        assert lock.held
+        assert 0 < raw(valkey, "PTTL", NAME) <= 500_000
+    assert not raw(valkey, "EXISTS", NAME)
+    assert not caplog.messages
 
 
 def test_refused_owned_wakes_a_waiter_for_the_loss(valkey, engine_kind, background):
@@ -95,7 +118,8 @@ def test_refused_owned_keeps_the_key_of_a_new_holder_with_the_same_token(valkey,
     old, new = (lock_on([valkey.url], engine_kind) for _ in range(2))
     old.acquire(token="worker-1")
     raw(valkey, "DEL", NAME)
-    assert not owned_with_pauses(old, after_reply=lambda: new.acquire(blocking=False, token="worker-1"))
+    take_over = partial(new.acquire, blocking=False, token="worker-1")
+    assert not owned_with_pauses(old, after_reply=take_over, requests=2)
     assert old.lost
     assert new.reacquire()  # a write, which follows any delete of the token
     new.release()

@@ -126,6 +126,10 @@ class FaultProxy:
         fault = ReplyFault(None, 0, then, containing=containing, replacement=f"-{error}\r\n".encode())
         self._call(lambda: self._reply_faults.append(fault))
 
+    def fake_reply(self, command: str, reply: bytes) -> None:
+        """Replace the next reply to a command, as if a lagging replica had answered."""
+        self._call(lambda: self._reply_faults.append(ReplyFault(command, 0, "pass", replacement=reply)))
+
     def reset_connections(self) -> None:
         """Reset all open connections on both sides."""
 

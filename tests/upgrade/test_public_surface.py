@@ -30,6 +30,11 @@ NEVER_DOCUMENTED = re.compile(
 and its constructor, since only an object that a lock has created can be entered.
 """
 
+NEVER_ACCEPTED = re.compile(
+    r"redbolt(\.\w+)*\.(MultiLock|PlainSemaphore|RateLimiter)\.acquire\(\): parameter \*\*unknown is gone"
+)
+"""Exempt too: in 0.9.0, each keyword that this parameter took raised TypeError, as it does without it."""
+
 
 def recorded(section):
     """Return (release, name) for each distinct entry in a section of the API records.
@@ -174,7 +179,9 @@ def test_import_still_loads_the_same_submodules(release):
 @pytest.mark.heavy
 def test_public_object_is_backward_compatible(release, path):
     assert_compatible(
-        breakage for breakage in breakages_of(release, path) if not NEVER_DOCUMENTED.match(breakage)
+        breakage
+        for breakage in breakages_of(release, path)
+        if not NEVER_DOCUMENTED.match(breakage) and not NEVER_ACCEPTED.match(breakage)
     )
 
 

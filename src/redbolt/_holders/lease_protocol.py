@@ -27,6 +27,7 @@ class StoredLease:
     if not TYPE_CHECKING:  # mypy does not see that the subclasses store the fields
         __slots__ = ()
 
+    owner: int
     blocks: int
     _caller: Caller
     _holder_key: int | ReentryName
@@ -36,6 +37,10 @@ class StoredLease:
         self._caller = caller
         self._holder_key = key
         leases[key] = self
+
+    def _note_retrying_owner(self, owner: int) -> None:
+        """Give a semaphore's permit to the caller whose release has failed, so that only it can retry."""
+        self.owner = owner
 
     def _open_block(self, block: Block[Any], open_blocks: list[Block[Any]]) -> None:
         """Increment this lease's count of ``with`` blocks, and add the block to its lock's open blocks."""
@@ -91,6 +96,14 @@ class AnyLease(Protocol):
     @property
     def ended(self) -> bool:
         """Whether the lease was released, handed off or found lost."""
+
+    @property
+    def inherited(self) -> bool:
+        """Whether it was acquired by a parent process, before a fork."""
+
+    @property
+    def _was_released(self) -> bool:
+        """Whether the lease has ended, and awaits no release."""
 
     @property
     def found_lost(self) -> str | bool:

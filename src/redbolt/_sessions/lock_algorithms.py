@@ -24,7 +24,14 @@ from redbolt._holders.blocks import (
     unhide_lease,
 )
 from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
+from redbolt._holders.callers import (
+    ANY_OWNER,
+    Caller,
+    keep_expired_lease,
+    lease_of,
+    remove_lease,
+    store_lease,
+)
 from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
 from redbolt._holders.labels import call_site_label
 from redbolt._holders.release_errors import report_release_error
@@ -218,8 +225,10 @@ class SessionLock(SessionBase):
     def _register_claim(self, grant: SessionGrant, caller: Caller) -> Claim:
         claim = Claim(self._server_key, grant, caller.owner, caller.owner in self._owners_entering_blocks)
         if self._allows_many_permits:
-            self._store_permit(claim, caller)
+            self._add_permit(claim, caller)
         else:
+            if not self._is_per_caller:
+                keep_expired_lease(self, self._own_leases.get(ANY_OWNER), caller.owner)
             store_lease(self, caller, claim)
         caller.note_request(claim)
 
@@ -237,7 +246,7 @@ class SessionLock(SessionBase):
             claim.add_listener(self._on_lost, caller.wrap_on_lost(self._on_lost))
             claim.supervise()
 
-    def _store_permit(self, claim: Claim, caller: Caller) -> None:
+    def _add_permit(self, claim: Claim, caller: Caller) -> None:
         """Store a permit under a key of its own. The latest permit is also the object's current claim."""
         with permits_mutex():
             claim._store(caller, self._own_leases, -process.number())
@@ -293,7 +302,7 @@ class SessionLock(SessionBase):
         return f"{text}; if another {noun} acquires it, create {what} with thread_local=False"
 
     def _report_release(self, claim: Claim, error: LockError | None) -> None:
-        if events.observers and claim.ended:
+        if events.observers and claim.ended and not claim.is_loss_reported:
             events.report(outcome_of_release(error), self, claim.acquired_ns, 0, error, is_release=True)
 
     def _lost_error(self, claim: Claim, reason: str) -> LockLost:

@@ -38,7 +38,7 @@ class MultiBase(MultiLockBase[L]):
         operations = MemberOperations(
             lambda index, blocking, left: locks[index].acquire(blocking, left),
             lambda index: locks[index].release(),
-            lambda index: locks[index].held,
+            lambda index: (claim := locks[index]._own_claim()) is not None and claim.held,
         )
         return acquire_all(
             locks, [tuple(range(len(locks)))], operations, self._wait_limits(blocking, blocking_timeout)

@@ -110,7 +110,8 @@ def test_lost_permit_is_reported_once_and_the_other_permit_can_be_released(actor
 
 
 @pytest.mark.parametrize("is_in_block", [False, True])
-def test_unconfirmed_release_is_repeated_before_another_permit_is_freed(actors, proxy, is_in_block):
+@pytest.mark.parametrize("retries", [False, True])
+def test_unconfirmed_release_is_repeated_only_by_its_own_caller(actors, proxy, is_in_block, retries):
     def is_reachable():
         with suppress(NodesUnavailable):
             return worker.do(semaphore.available)
@@ -136,7 +137,10 @@ def test_unconfirmed_release_is_repeated_before_another_permit_is_freed(actors, 
     proxy.accept()
     eventually(is_reachable)
 
-    for free in range(PERMITS - 2, PERMITS + 1):
+    if retries:
+        first.do(semaphore.release)
+    eventually(lambda: worker.do(semaphore.available) == PERMITS - 2)
+    for free in PERMITS - 1, PERMITS:
         worker.do(semaphore.release)
         assert worker.do(semaphore.available) == free
     assert_all_released(worker, semaphore)
