@@ -299,6 +299,8 @@ class Stream:
                 while len(self.caplog.records) < len(self.leases):  # one warning for each lock
                     await self.let_a_renewal_pass()
             await asyncio.to_thread(self.scenario.servers.wait_for_writes)
+            if callable(self.leases[0].valid_until_ns):  # a session gives up at once, unless the clock jumps
+                await asyncio.to_thread(eventually, self.scenario.is_free)
             self.clock(30)
             assert max(self.seconds_left()) <= 0, f"the dropped stream's lock is still renewed: {self}"
         else:  # a task that returns may have passed the stream on

@@ -74,6 +74,7 @@ class Program:
     retakes: after a loss, acquire the lock again at once, and skip the releases of the lost lease.
     users: the objects that have acquired or adopted the current lease.
     copies: on how many servers a RedLock's key has outlasted the last deletion.
+    unsure_losses: losses of a RedLock's quorum that only an unconfirmed release may have logged.
     notified: how often each object's ``on_lost`` was called; ``must_notify`` and ``may_notify`` bound it.
     """
 
@@ -91,7 +92,7 @@ class Program:
         self.entries, self.users, self.view, self.sales = [], set(), None, 0
         self.notified, self.must_notify, self.may_notify = Counter(), Counter(), Counter()
         self.is_deleted = self.has_failed = False
-        self.losses = self.copies = 0
+        self.losses = self.unsure_losses = self.copies = 0
         self.shortest_validity = min(1, *(each.lease for each in self.options))
         self.began = ThreadTimestamp.now()
         setting.warnings.clear()
@@ -167,6 +168,7 @@ class Program:
             self.sales += entry.is_transaction
         if self.is_deleted and not self.entries and self.copies:
             self.is_deleted = False  # the token on one server is enough for a release
+            self.unsure_losses += not self.options[entry.index].confirm_release
         elif self.is_deleted and not self.entries:
             assert not self.options[entry.index].confirm_release, "the release has not reported the loss"
             self._handle_loss()
@@ -235,8 +237,10 @@ class Program:
         assert self._is_free(), "the lock is not free after its last release"
         assert self.notified <= self.may_notify, "on_lost was called too often"
         self._wait_until(lambda: len(self._loss_warnings()) >= self.losses, "each loss is logged")
-        assert len(self._loss_warnings()) == self.losses, "a loss is logged twice"
-        assert self.losses or not [line for line in self.setting.warnings if self.name in line]
+        assert len(self._loss_warnings()) <= self.losses + self.unsure_losses, "a loss is logged twice"
+        assert (
+            self.losses or self.unsure_losses or not any(self.name in line for line in self.setting.warnings)
+        )
 
     def _loss_warnings(self):
         """The warnings for this name, and not for the second member of a MultiLock."""
