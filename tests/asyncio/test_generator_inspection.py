@@ -22,10 +22,14 @@ YIELDS_ONCE = [
     "try:\n yield\nexcept E:\n await a\n raise\nfinally:\n await b",
     "async with a:\n async for x in b:\n  await c\n yield\n while d:\n  await e",
     "while a:\n try:\n  await b\n except E:\n  continue\n yield\n return",
+    "if a:\n yield\n return\ntry:\n yield\nfinally:\n await b",
+    "if a:\n yield 1\nelse:\n yield 2",
 ]
 YIELDS_AGAIN = [
     "yield\nyield",
     "yield from a",
+    "if a:\n yield\nyield",
+    "try:\n yield\nexcept E:\n yield",
     "while True:\n yield",
     "while a:\n yield",
     "for x in a:\n if x:\n  yield",

@@ -93,6 +93,9 @@ class SharedProgram:
         actor, own = self.jobs[job], self._own(job)
         if len(self._valid()) == (PERMITS if self.is_semaphore else 1) or (own and own.stack):
             return
+        if not self.is_on_redis and not self.is_semaphore and self.leases:  # a lost lease would be replaced
+            self.release(self.leases[0].job)
+            own = None
 
         stack = None
         if is_block:
@@ -108,6 +111,9 @@ class SharedProgram:
             self.on_servers.append(actor.do(lambda: self.lock.lease))
 
     def release(self, job, fault=None):
+        if fault and not self._valid():
+            self.acquire(job)
+            self._check()
         actor, lease = self.jobs[job], self._next_lease(job)
         if lease is None:
             with pytest.raises(LockNotOwned):
@@ -207,6 +213,8 @@ class SharedProgram:
             if (lease := self._next_lease(job)) or not self.is_semaphore:
                 is_valid = lease is not None and lease.state == VALID
                 assert actor.do(lambda: self.lock.held) is is_valid, f"job {job} sees another job's lease"
+            else:
+                self.release(job)  # it has nothing to release
 
         valid = len(self._valid())
         assert not any(lease.lost for lease in self._valid())

@@ -73,6 +73,20 @@ def test_refusal_by_a_lagging_replica_leaves_the_lease_as_it_was(
     assert not caplog.messages
 
 
+def test_refusal_that_cannot_be_confirmed_is_false_but_no_loss(make, valkey, caplog):
+    lock = make(valkey.url)
+    lock.acquire()
+    raw(valkey, "DEL", NAME)
+    raw(valkey, "ACL", "SETUSER", "default", "-@scripting")
+    try:
+        assert lock.owned() is False
+    finally:
+        raw(valkey, "ACL", "SETUSER", "default", "+@all")
+    assert lock.held
+    with pytest.raises(LockLost):
+        lock.release()
+
+
 def test_refused_owned_wakes_a_waiter_for_the_loss(valkey, engine_kind, background):
     lock = lock_on([valkey.url], engine_kind, timeout=900)
     lock.acquire()

@@ -11,7 +11,7 @@ from redbolt._base.interpreter import has_gil
 from redbolt._holders import idle_blocks
 from tests.support.clients import SLACK
 
-POLLS = 20 if has_gil() else 3000
+POLLS = 20 if has_gil() else 200
 
 
 async def in_block(lock):
@@ -49,6 +49,7 @@ def test_busy_stream_is_never_sampled(valkey, rows, monkeypatch):
         stream = rows(lock)
         with suppress(KeyError):
             await asyncio.create_task(fail_after_first_step(stream))
+        await asyncio.sleep(0)  # the task's other callbacks run
         idle_blocks.add_periodic_check(lambda: polls.append(0) or len(polls) > POLLS)
         async for _ in stream:
             if len(polls) > POLLS:

@@ -102,10 +102,6 @@ class AnyLease(Protocol):
         """Whether it was acquired by a parent process, before a fork."""
 
     @property
-    def _was_released(self) -> bool:
-        """Whether the lease has ended, and awaits no release."""
-
-    @property
     def found_lost(self) -> str | bool:
         """Truthy (True or the reason) if a loss was detected. Expiry by the local clock does not count."""
 

@@ -27,7 +27,6 @@ from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.callers import (
     ANY_OWNER,
     Caller,
-    keep_expired_lease,
     lease_of,
     remove_lease,
     store_lease,
@@ -227,8 +226,6 @@ class SessionLock(SessionBase):
         if self._allows_many_permits:
             self._add_permit(claim, caller)
         else:
-            if not self._is_per_caller:
-                keep_expired_lease(self, self._own_leases.get(ANY_OWNER), caller.owner)
             store_lease(self, caller, claim)
         caller.note_request(claim)
 
