@@ -278,7 +278,7 @@ static int rb_set_timer(int fd, int64_t when) {
 #endif
 }
 
-/* ---- threads of the library: no signal is delivered to them ---- */
+/* ---- threads of the library: they receive only the signals of their own faults ---- */
 
 static int rb_start_thread(pthread_t *thread, void *(*body)(void *), void *argument, int detached) {
     sigset_t all, before;
@@ -287,6 +287,11 @@ static int rb_start_thread(pthread_t *thread, void *(*body)(void *), void *argum
     pthread_attr_setstacksize(&attributes, 512 * 1024);
     if (detached) pthread_attr_setdetachstate(&attributes, PTHREAD_CREATE_DETACHED);
     sigfillset(&all);
+    /* A blocked fault would end the process without calling its handler, such as that of `faulthandler`. */
+    sigdelset(&all, SIGSEGV);
+    sigdelset(&all, SIGBUS);
+    sigdelset(&all, SIGFPE);
+    sigdelset(&all, SIGILL);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     int error = pthread_create(thread, &attributes, body, argument);
     pthread_sigmask(SIG_SETMASK, &before, NULL);

@@ -7,6 +7,7 @@
 #define REDBOLT_TLS_H
 
 #include <ctype.h>
+#include <dirent.h>
 #include <dlfcn.h>
 #include <stdio.h>
 #include <sys/types.h>
@@ -101,22 +102,43 @@ static int rb_tls_password(char *buffer, int size, int writes, void *settings) {
     return length;
 }
 
-static uint64_t rb_tls_fingerprint(const rb_tls_settings *s) {
-    static const int files[] = {RB_CA_FILE, RB_CERTIFICATE, RB_KEY};
-    uint64_t hash = 1;
-    for (int i = 0; i < 3; i++) {
-        struct stat info;
-        const char *path = s->text[files[i]];
-        if (!path || stat(path, &info)) continue;
-        hash = (hash ^ (uint64_t)info.st_ino) * 1099511628211u;
-        hash = (hash ^ (uint64_t)info.st_size) * 1099511628211u;
+/* Add the identity, size and modification time of a file to a fingerprint. Follows symbolic links. */
+static uint64_t rb_tls_hash_file(uint64_t hash, int directory_fd, const char *path) {
+    struct stat info;
+    if (!path || fstatat(directory_fd, path, &info, 0)) return hash;
+    hash = (hash ^ (uint64_t)info.st_ino) * 1099511628211u;
+    hash = (hash ^ (uint64_t)info.st_size) * 1099511628211u;
 #if defined(__APPLE__)
-        hash = (hash ^ (uint64_t)info.st_mtimespec.tv_nsec ^ (uint64_t)info.st_mtimespec.tv_sec << 30) * 1099511628211u;
+    return (hash ^ (uint64_t)info.st_mtimespec.tv_nsec ^ (uint64_t)info.st_mtimespec.tv_sec << 30) * 1099511628211u;
 #else
-        hash = (hash ^ (uint64_t)info.st_mtim.tv_nsec ^ (uint64_t)info.st_mtim.tv_sec << 30) * 1099511628211u;
+    return (hash ^ (uint64_t)info.st_mtim.tv_nsec ^ (uint64_t)info.st_mtim.tv_sec << 30) * 1099511628211u;
 #endif
+}
+
+/* Add the certificates in a colon-separated list of directories. OpenSSL caches them, and reads only names such
+ * as 5ed36f99.0. A directory's own modification time would miss a file that is overwritten, or a link's target. */
+static uint64_t rb_tls_hash_directories(uint64_t hash, const char *list) {
+    char *paths = list ? strdup(list) : NULL, *rest = paths, *path;
+    while ((path = strsep(&rest, ":"))) {
+        DIR *directory = opendir(path);
+        struct dirent *entry;
+        if (!directory) continue;
+        while ((entry = readdir(directory)))
+            if (strspn(entry->d_name, "0123456789abcdef") == 8 && entry->d_name[8] == '.')
+                hash = rb_tls_hash_file(hash, dirfd(directory), entry->d_name);
+        closedir(directory);
     }
+    free(paths);
     return hash;
+}
+
+static uint64_t rb_tls_fingerprint(const rb_tls_settings *s) {
+    static const int files[] = {RB_CA_FILE, RB_SYSTEM_FILE, RB_CERTIFICATE, RB_KEY};
+    uint64_t hash = 1;
+    for (size_t i = 0; i < sizeof files / sizeof *files; i++) hash = rb_tls_hash_file(hash, AT_FDCWD, s->text[files[i]]);
+    if (!s->verifies) return hash;
+    hash = rb_tls_hash_directories(hash, s->text[RB_CA_PATH]);
+    return rb_tls_hash_directories(hash, s->text[RB_SYSTEM_PATH]);
 }
 
 /* Write OpenSSL's last error to `cause`, formatted as in Python's ssl module. */
@@ -250,13 +272,22 @@ static rb_tls *rb_tls_open(rb_tls_settings *s, const char *host, char *cause, si
     return t;
 }
 
-/* Continue the handshake. Return 1 when complete, 0 if more input is needed, or RB_TLS_ERROR. */
+/* Classify a call that did not succeed: 0 if more input is needed, RB_TLS_CLOSED or RB_TLS_ERROR. */
+static int rb_tls_failure(rb_tls *t, int result) {
+    switch (openssl.SSL_get_error(t->ssl, result)) {
+    case SSL_ERROR_WANT_READ: return 0;
+    case SSL_ERROR_ZERO_RETURN: return RB_TLS_CLOSED;
+    default: return RB_TLS_ERROR;
+    }
+}
+
+/* Continue the handshake. Return 1 when complete, 0 if more input is needed, RB_TLS_CLOSED or RB_TLS_ERROR. */
 static int rb_tls_handshake(rb_tls *t) {
     int done;
     if (openssl.SSL_is_init_finished(t->ssl)) return 1;
     openssl.ERR_clear_error();
     done = openssl.SSL_do_handshake(t->ssl);
-    if (done != 1) return openssl.SSL_get_error(t->ssl, done) == SSL_ERROR_WANT_READ ? 0 : RB_TLS_ERROR;
+    if (done != 1) return rb_tls_failure(t, done);
     if (t->queued_length) openssl.SSL_write(t->ssl, t->queued, (int)t->queued_length);
     free(t->queued);
     t->queued = NULL;
@@ -303,12 +334,7 @@ static ssize_t rb_tls_read(rb_tls *t, char *bytes, size_t capacity) {
     if (size != 1) return size;
     openssl.ERR_clear_error();
     size = openssl.SSL_read(t->ssl, bytes, (int)capacity);
-    if (size > 0) return size;
-    switch (openssl.SSL_get_error(t->ssl, size)) {
-    case SSL_ERROR_WANT_READ: return 0;
-    case SSL_ERROR_ZERO_RETURN: return RB_TLS_CLOSED;
-    default: return RB_TLS_ERROR;
-    }
+    return size > 0 ? size : rb_tls_failure(t, size);
 }
 
 static inline int rb_tls_is_open(rb_tls *t) { return openssl.SSL_is_init_finished(t->ssl); }

@@ -1,6 +1,5 @@
 """An unusable TLS file is a `SetupError` on both engines, and an outage with usable files is not."""
 
-import asyncio
 import select
 import ssl
 import subprocess
@@ -15,8 +14,8 @@ import redbolt.asyncio
 from redbolt._clients.tls_files import tls_settings_fault
 from redbolt.errors import is_setup_fault
 from redbolt.local import LocalNodes
-from tests.support.clients import LONG_NODE_TIMEOUT
 from tests.support.databases import program
+from tests.support.lock_uses import lock_in_task, lock_in_thread
 from tests.support.tls import Certificate
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate(whole=True)]  # needs openssl and redis-server
@@ -88,20 +87,6 @@ def unusable_options(certificate, folder):
     yield {"ssl_keyfile": certificate.encrypted_key, "ssl_password": f"not {PASSPHRASE}"}
     yield {"ssl_ca_data": certificate.path}
     yield {"ssl_ciphers": "NO-SUCH-CIPHER"}
-
-
-def lock_in_thread(url, engine):
-    with redbolt.Lock(url, "name", blocking=False, engine=engine, node_timeout=LONG_NODE_TIMEOUT):
-        pass
-
-
-def lock_in_task(url, engine):
-    async def lock():
-        options = {"blocking": False, "engine": engine, "node_timeout": LONG_NODE_TIMEOUT}
-        async with redbolt.asyncio.Lock(url, "name", **options):
-            pass
-
-    asyncio.run(lock())
 
 
 @pytest.mark.parametrize(

@@ -1,11 +1,28 @@
 """Helpers that use a lock briefly and leave it released."""
 
+import asyncio
 import re
 
 import pytest
 
 import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
+
+from .clients import LONG_NODE_TIMEOUT
+
+
+def lock_in_thread(url: str, engine: str) -> None:
+    with Lock(url, "name", blocking=False, engine=engine, node_timeout=LONG_NODE_TIMEOUT):
+        pass
+
+
+def lock_in_task(url: str, engine: str) -> None:
+    async def lock() -> None:
+        options = {"blocking": False, "engine": engine, "node_timeout": LONG_NODE_TIMEOUT}
+        async with redbolt.asyncio.Lock(url, "name", **options):
+            pass
+
+    asyncio.run(lock())
 
 
 def enter_and_exit(lock: Lock) -> None:

@@ -163,6 +163,23 @@ def test_watchdog_is_woken_only_if_a_renewal_becomes_the_earliest_due(valkeys: L
     assert (first.renewal.lost, last.renewal.lost) == (0, 0)
 
 
+@needs_proc
+def test_watchdog_blocks_all_signals_except_faults(valkeys: LocalNodes) -> None:
+    """A blocked fault would end the process without a report from `faulthandler`."""
+    renewed = acquire_and_renew(engine_of(*valkeys))
+    faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL}
+    others = {signal.SIGINT, signal.SIGTERM, signal.SIGALRM}
+
+    def blocked_signals() -> Iterator[set[signal.Signals]]:
+        for thread in non_python_threads():
+            with suppress(OSError), open(f"/proc/self/task/{thread}/status") as status:
+                mask = next(int(line.split()[1], 16) for line in status if line.startswith("SigBlk"))
+                yield {number for number in faults | others if mask >> (number - 1) & 1}
+
+    eventually(lambda: others in blocked_signals(), what="the watchdog blocks only the other signals")
+    renewed.renewal.stop()
+
+
 def armed_timers() -> dict[int, int]:
     """Map each armed timerfd of this process to its clock ID."""
     found = {}
