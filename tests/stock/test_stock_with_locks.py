@@ -7,6 +7,8 @@ import pytest
 import redis
 
 import redbolt
+import redbolt.asyncio
+from redbolt._jobs.mistyped_fields import warn_of_missing_field
 from redbolt._stock import changes, profile
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -187,3 +189,33 @@ def test_call_returns_its_result_even_if_its_lock_is_lost(new_stock, valkey, mon
     monkeypatch.setattr(changes, "add", add_then_delete_lock)
     raw(valkey, "SET", "lock:chair", "token")
     assert stock.add(cart) == cart
+
+
+@pytest.mark.parametrize("stock_type", [redbolt.Stock, redbolt.asyncio.Stock])
+def test_lock_name_with_a_mistyped_placeholder_warns_once(valkey, caplog, stock_type):
+    warn_of_missing_field.cache_clear()
+    for ending in (
+        "%s",
+        "%d",
+        "%(article)s",
+        "%(sku)s",
+        "$article",
+        "<article>",
+        "\uff5bsku\uff5d",
+        "",
+        "*",
+        "%s:",
+    ):
+        caplog.clear()
+        stock_type(valkey.url, lock=f"lock:{ending}")
+        stock_type(valkey.url, "other:", lock=f"lock:{ending}".encode())
+        (message,) = caplog.messages
+        assert f"'lock:{ending}' does not fill in article" in message
+
+
+def test_correct_lock_name_does_not_warn(valkey, caplog):
+    for lock in "stock", "lock:article", "lock:all", "lock:{article}", "lock:{article}:", b"lock:{article}":
+        redbolt.Stock(valkey.url, lock=lock)
+    redbolt.Stock(valkey.url, "{shop}:", lock="{shop}:stock")
+    redbolt.Stock(redbolt.connect(valkey.url, prefix="$shop_id:"), lock="stock")
+    assert caplog.messages == []

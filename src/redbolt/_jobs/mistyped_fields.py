@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from redbolt._jobs.naming import LockName, call_signature
 
-__all__ = ["warn_of_mistyped_field"]
+__all__ = ["warn_of_missing_field", "warn_of_mistyped_field"]
 
 _FIELD_OR_ESCAPE: Final = r"\{\{|\{(?P<root>\w+)[^{}]*\}"
 # What opens a placeholder in other template languages, or with a Chinese or Japanese input method. Braces at
@@ -21,6 +21,7 @@ _OPENER: Final = r"\uff5b|%\(|(?<!\w)[#$\uff03\uff04]|(?<=.)[{<\uff1c\u300a\u301
 _WORD: Final = rf"(?P<opener>{_OPENER})? ?(?P<word>\w+)(?P<attributes>(?:\.\w+)*)(?P<hyphen>-?)"
 _POSITIONAL: Final = r"%[sd]\b|\{0?\}|#[ap]\d\b|#args\b"
 _ID_NAME: Final = r"(?:^|[_.])id$|[a-z]I[dD]$"
+_UNFINISHED: Final = r"[:*]$|%\(\w+\)[sd]"  # a prefix, a pattern, or a printf field of any name
 
 
 def warn_of_mistyped_field(name: LockName, function: Callable[..., Any]) -> None:
@@ -38,11 +39,22 @@ def _warn(name: str | bytes, parameters: tuple[str, ...], takes_any_keyword: boo
     """Check a name only once, because Django's ``method_decorator`` decorates again for each call."""
     template = name if isinstance(name, str) else name.decode(errors="replace").replace("{", "{{")
     if field := _intended_field(template, parameters, takes_any_keyword):
-        logging.getLogger("redbolt").warning(
-            "the name %r does not fill in %s, so calls that differ in it share one lock, limit or result:"
-            " write {%s}, in a str and with single ASCII braces",
-            *(name, field, field),
-        )
+        _log_warning(name, field)
+
+
+@lru_cache(1024)
+def warn_of_missing_field(template: str, field: str) -> None:
+    """Warn once if a template that lacks its only possible field does not look like a fixed name."""
+    if re.search(_UNFINISHED, template) or _intended_field(template, (field,), False):
+        _log_warning(template, field)
+
+
+def _log_warning(name: str | bytes, field: str) -> None:
+    logging.getLogger("redbolt").warning(
+        "the name %r does not fill in %s, so calls that differ in it share one lock, limit or result:"
+        " write {%s}, in a str and with single ASCII braces",
+        *(name, field, field),
+    )
 
 
 def _intended_field(template: str, parameters: tuple[str, ...], takes_any_keyword: bool) -> str | None:
