@@ -96,3 +96,33 @@ def test_heavy_waiter_keeps_its_position_for_a_second_after_its_last_request(new
     assert raw(node, "ZCARD", "sms") == 2
     server_clock.ms += 600
     assert limiter.acquire().remaining == 3
+
+
+@pytest.mark.parametrize("is_quota", [False, True])
+def test_added_longer_limit_does_not_count_deleted_bookings(new_limiter, server_clock, is_quota):
+    def limiter(*limits):
+        return new_limiter("99/min", quotas={"tokens": limits}) if is_quota else new_limiter(*limits)
+
+    def call(limiter):
+        return limiter.acquire(blocking=False, uses={"tokens": 1} if is_quota else None)
+
+    before, after = limiter("9/min"), limiter("9/min", "6/h")
+    for step_ms in [61_000] * 10 + [1] * 2:
+        server_clock.ms += step_ms
+        assert call(before)
+
+    # Only the three calls of the current minute count.
+    assert [bool(call(after)) for _ in range(4)] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(("weight", "last_call_ms"), [(1, 61_000), (5, 59_000)])
+def test_added_longer_limit_counts_the_first_booking_if_none_was_deleted(
+    new_limiter, server_clock, weight, last_call_ms
+):
+    before = new_limiter("9/min")
+    assert before.acquire(weight)
+    server_clock.ms += last_call_ms
+    assert before.acquire()
+    server_clock.ms += 2000
+
+    assert new_limiter("8/h").peek().remaining == 8 - weight - 1
