@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import time
 from contextlib import ExitStack
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 import redbolt
+import redbolt.asyncio
 from redbolt import LockLost
 from redbolt.local import LocalNode
 from tests.support.actors import Actors
@@ -76,6 +78,41 @@ def test_timed_out_waiter_leaves_the_queue(actors: Actors, clock) -> None:
     assert waiting.result(5 * SLACK)
     three.do(lock.release)
     actors.free()
+
+
+@pytest.mark.parametrize(
+    "write", [("SET", "token"), ("ZADD", 1, "permit"), ("RPUSH", "item"), ("SADD", "item"), ("HSET", "a", 1)]
+)
+def test_waiter_that_gives_up_leaves_the_queue_whatever_holds_the_name(
+    actors: Actors, clock, write: tuple[Any, ...]
+) -> None:
+    actors.ask(write[0], "name", *write[1:])
+    lock = actors.lock("FairLock", node_timeout=30)
+    giving_up = actors.new().start(lambda: lock.acquire(blocking_timeout=10))
+    eventually(lambda: actors.ask("LLEN", QUEUE) == 1)
+    clock(10)
+    assert not giving_up.result(5 * SLACK)
+    eventually(lambda: actors.ask("KEYS", "*") == [b"name"])
+
+    lock = actors.lock("FairLock", retry=redbolt.Retry(count=2))
+    assert not actors.new().do(lock.acquire)
+    eventually(lambda: actors.ask("KEYS", "*") == [b"name"])
+
+
+def test_cancelled_waiter_leaves_the_queue_while_a_plain_lock_holds_the_name(
+    engine_kind: str, valkey: LocalNode
+) -> None:
+    async def cancel_waiter() -> None:
+        waiter = asyncio.create_task(
+            redbolt.asyncio.FairLock(valkey.url, "name", engine=engine_kind).acquire()
+        )
+        await asyncio.to_thread(eventually, lambda: raw(valkey, "LLEN", QUEUE) == 1)
+        waiter.cancel()
+        await asyncio.wait([waiter])
+        await asyncio.to_thread(eventually, lambda: raw(valkey, "KEYS", "*") == [b"name"])
+
+    raw(valkey, "SET", "name", "token")
+    asyncio.run(cancel_waiter())
 
 
 @pytest.mark.slow
