@@ -1,8 +1,9 @@
 """The IDs, results and models that applications give to `redbolt.idempotent`."""
 
+import asyncio
 import json
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
@@ -14,6 +15,8 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import cloudpickle
+import numpy as np
+import pydantic.dataclasses
 import pytest
 from pydantic import (
     BaseModel,
@@ -95,6 +98,87 @@ def test_a_missing_id_is_refused(make_idempotent):
             make_idempotent(pytest.fail, name=name)(value)
     with pytest.raises(ValueError, match="without an ID"):
         make_idempotent(pytest.fail)(order_id="")
+
+
+class NAType:
+    """Prints like ``pandas.NA``, and has no truth value either."""
+
+    def __repr__(self):
+        return "<NA>"
+
+    def __bool__(self):
+        raise TypeError("boolean value of NA is ambiguous")
+
+
+NANS = float("nan"), np.float32("nan"), np.datetime64("NaT", "s"), Decimal("NaN"), Decimal("sNaN"), NAType()
+
+
+def test_nan_is_refused_as_an_id(make_idempotent):
+    for name, argument in [
+        ("pay:{order_id}", lambda nan: nan),
+        ("pay:{order_id[id]!r:>30}", lambda nan: {"id": nan}),
+        (lambda order: f"pay-{order}-eu", lambda nan: nan),
+        (lambda order: f"pay{order}".encode(), lambda nan: nan),
+        (lambda row: f"pay:{row['id']}", lambda nan: {"id": nan, "customer": "Hernan"}),
+        (lambda row: f"pay:{row.id}", lambda nan: SimpleNamespace(id=nan)),
+        (lambda row: f"pay:{row[0]}", lambda nan: np.array([nan, "Nan"], dtype=object)),
+    ]:
+        pay = make_idempotent(pytest.fail, name=name)
+        for nan in NANS:
+            with pytest.raises(ValueError, match="without an ID"):
+                pay(argument(nan))
+    with pytest.raises(ValueError, match="without an ID"):
+        pay(np.array(["NaT"], dtype="datetime64[s]"))
+
+
+@pytest.mark.parametrize("name", ["pay:{row[id]}", lambda row: f"pay:{row['id']}"])
+def test_nan_beside_a_valid_id_is_accepted(name):
+    name_of = name_maker(name, lambda row: 0, needs_ids=True)
+    for valid in ("nan", "NaT", "<NA>", "Hernan", "a-nan-b", 17.0, np.int64(17), Decimal(0), float("inf")):
+        assert name_of(({"id": valid, "others": NANS},), {}) == f"pay:{valid}"
+    assert name_maker(name, lambda row: 0)(({"id": float("nan")},), {}) == "pay:nan"  # `locked` allows this
+
+
+def test_class_named_only_in_inner_code_is_restored(decorator):
+    def by_generator(order_id):
+        return next(Line(Decimal(price), None) for price in (1,))
+
+    async def by_inner_function(order_id):
+        def build():
+            return [Line(Decimal(price), None) for price in (1,)]
+
+        return build()
+
+    assert decorator()(by_generator)(1) == Line(Decimal(1), None)
+    assert asyncio.run(decorator()(by_inner_function)(2)) == [Line(Decimal(1), None)]
+
+
+@pytest.mark.parametrize("options", [{}, {"slots": True, "frozen": True}], ids=["plain", "slots-frozen"])
+def test_field_added_to_a_dataclass_gets_its_default(decorator, options):
+    def deploy(*added):
+        item = make_dataclass("Item", [("count", int, 0), *added], **options)
+        order = make_dataclass("Order", ["items", *added], **options)
+        return decorator()(lambda order_id: order([item(3)])), order([item(3)])
+
+    deploy()[0](17)
+    pay, expected = deploy(("zone", str, "eu"), ("notes", list, field(default_factory=list)))
+
+    assert pay(17) == expected
+    assert pay(17).notes is not pay(17).notes
+
+
+def test_field_added_to_a_pydantic_dataclass_gets_its_default(decorator):
+    bill = make_dataclass("Bill", ["number"])
+    decorator()(lambda order_id: bill(1))(17)
+
+    @pydantic.dataclasses.dataclass
+    class Bill:
+        number: int
+        zone: str = Field("eu")
+        notes: list = Field(default_factory=list)
+
+    Bill.__qualname__ = "Bill"
+    assert decorator()(lambda order_id: Bill(2))(17) == Bill(1)
 
 
 def test_zero_false_and_the_string_none_are_valid_ids(make_idempotent, decorator):
