@@ -1,0 +1,214 @@
+"""A refusal ends no leader loop. Only a candidate that the servers have never answered raises it."""
+
+import threading
+import uuid
+from contextlib import closing, contextmanager, suppress
+from functools import partial
+from traceback import clear_frames
+from types import SimpleNamespace
+
+import pytest
+from kazoo.client import KazooClient
+from kazoo.exceptions import NoNodeError
+from kazoo.security import OPEN_ACL_UNSAFE, make_acl
+
+import redbolt
+import redbolt.election
+import redbolt.zookeeper
+from tests.jobs.test_step_down import TIMEOUT, call, election
+from tests.support.clients import eventually, raw
+from tests.support.databases import mariadb, postgresql
+from tests.support.docs import block_with
+from tests.support.event_loops import eventually_async
+from tests.zookeeper.conftest import zookeepers
+
+__all__ = ["election", "mariadb", "postgresql", "zookeepers"]
+pytestmark = pytest.mark.slow
+PAGES = ["docs/jobs.md", "docs/recipes.md"]
+
+
+@contextmanager
+def between(begin, end):
+    begin()
+    try:
+        yield
+    finally:
+        end()
+
+
+def on_valkey(request, name):
+    valkey = request.getfixturevalue("valkey")
+    raw(valkey, "ACL", "SETUSER", name, "on", ">secret", "~*", "&*", "+@all")
+
+    def refuse():
+        raw(valkey, "ACL", "SETUSER", name, "resetpass", ">other")
+        raw(valkey, "CLIENT", "KILL", "USER", name)
+        raw(valkey, "DEL", name)
+
+    accept = partial(raw, valkey, "ACL", "SETUSER", name, ">secret")
+    yield f"redis://{name}:secret@{valkey.host}:{valkey.port}", refuse, accept
+
+
+def on_postgresql(request, name):
+    database = request.getfixturevalue("postgresql")
+
+    def refuse():
+        database.admin("ALTER USER shop PASSWORD 'other'")
+        database.end_sessions()
+
+    yield database.url, refuse, partial(database.admin, "ALTER USER shop PASSWORD 'secret'")
+
+
+def on_mariadb(request, name):
+    database = request.getfixturevalue("mariadb")
+
+    def refuse():
+        database.admin("ALTER USER shop IDENTIFIED BY 'other'")
+        database.end_sessions()
+
+    yield database.url, refuse, partial(database.admin, "ALTER USER shop IDENTIFIED BY 'secret'")
+
+
+def on_read_only_mariadb(request, name):
+    database = request.getfixturevalue("mariadb")
+
+    def refuse():
+        database.admin("SET GLOBAL read_only = 1")
+        database.end_sessions()
+
+    yield database.url, refuse, partial(database.admin, "SET GLOBAL read_only = 0")
+
+
+def on_zookeeper(request, name):
+    url = request.getfixturevalue("zookeepers").url
+    with closing(KazooClient(url.removeprefix("zk://"))) as admin:
+        admin.start(TIMEOUT)
+        path = f"/redbolt/{name}"
+        admin.ensure_path(path)
+
+        def refuse():
+            admin.set_acls(path, [make_acl("world", "anyone", read=True, delete=True, admin=True)])
+            for child in admin.get_children(path):
+                with suppress(NoNodeError):  # a waiter has left
+                    admin.delete(f"{path}/{child}")
+
+        yield url, refuse, partial(admin.set_acls, path, OPEN_ACL_UNSAFE)
+        admin.stop()
+    redbolt.zookeeper.close()
+
+
+@pytest.fixture(
+    params=[
+        on_valkey,
+        pytest.param(on_postgresql, marks=pytest.mark.optional),
+        pytest.param(on_mariadb, marks=pytest.mark.optional),
+        pytest.param(on_read_only_mariadb, marks=pytest.mark.optional),
+        pytest.param(on_zookeeper, marks=pytest.mark.peers),
+    ]
+)
+def backend(request, forced_engine, monkeypatch):
+    """A server that refuses its clients within ``with backend.refusing():``."""
+    for api in "redbolt", "redbolt.asyncio":
+        monkeypatch.setattr(f"{api}.election._ERROR_BACKOFF", 0.05)
+    name = uuid.uuid4().hex
+    with contextmanager(request.param)(request, name) as (url, refuse, accept):
+        options = {"timeout": 2, "renew": True} if request.param is on_valkey else {"timeout": 2}
+        yield SimpleNamespace(url=url, name=name, options=options, refusing=partial(between, refuse, accept))
+        redbolt.close()
+
+
+@pytest.fixture
+def server(backend):
+    return {"client": backend.url, "name": backend.name, **backend.options}
+
+
+@pytest.fixture
+def refused(monkeypatch):
+    """The candidates that the servers have refused."""
+    candidates, note_failure = set(), redbolt.election.Leader._note_failure
+
+    def record(candidate, error):
+        note_failure(candidate, error)
+        if isinstance(error, redbolt.SetupError):
+            candidates.add(candidate)
+        clear_frames(error.__traceback__)  # pytest keeps the log record, and with it the waiter's pipe
+
+    monkeypatch.setattr("redbolt._jobs.leader.LeaderBase._note_failure", record)
+    yield candidates
+    candidates.clear()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("backend", [on_valkey], indirect=True)
+def test_standby_that_has_only_found_the_lock_taken_outlasts_a_refusal(election, backend, valkey, refused):
+    async def scenario(add_candidate):
+        raw(valkey, "SET", backend.name, "another leader", "PX", 600_000)
+        standby = await add_candidate()
+        await eventually_async(lambda: raw(valkey, "EXISTS", f"redbolt_queue:{{{backend.name}}}"), TIMEOUT)
+        with backend.refusing():
+            await eventually_async(lambda: refused, TIMEOUT)
+            assert not await call(standby.wait, 0)
+        assert await call(standby.wait, TIMEOUT)
+
+    election(scenario)
+
+
+def test_leader_and_standby_only_log_a_refusal(election, backend, refused, caplog):
+    async def scenario(add_candidate):
+        first = await add_candidate()
+        assert await call(first.wait, TIMEOUT)
+        standby = await add_candidate()
+        assert not await call(standby.wait, 1)
+        with backend.refusing():
+            await eventually_async(lambda: refused == {first, standby}, TIMEOUT)
+            assert not await call(first.wait, 0.1)
+            assert not await call(standby.wait, 0.1)
+        await call(first.close)
+        assert await call(standby.wait, TIMEOUT)
+
+    election(scenario)
+    assert "cannot join the leader election" in caplog.text
+
+
+def test_each_candidate_raises_a_refusal_at_the_start(election, backend):
+    async def scenario(add_candidate):
+        with backend.refusing():
+            candidates = [await add_candidate() for _ in range(4)]
+            for candidate in candidates:
+                with pytest.raises(redbolt.SetupError):
+                    await call(candidate.wait, TIMEOUT)
+        await eventually_async(lambda: any(candidate.leads for candidate in candidates), TIMEOUT)
+
+    election(scenario)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_recipe_outlasts_refusals_at_the_start_and_later(backend, refused, background, monkeypatch, page):
+    steps, candidates = threading.Event(), []
+
+    def join(url, name):
+        candidates.append(redbolt.election.Leader(backend.url, backend.name, **backend.options))
+        return candidates[0]
+
+    def step():
+        steps.set()
+        threading.Event().wait(0.01)
+
+    code = block_with(page, "redbolt.leader(").replace("signal.signal(", "(")
+    code = code.replace("break  #", "step()  #").replace("time.sleep(1)", "step()")
+    monkeypatch.setattr(redbolt, "leader", join)
+    try:
+        with backend.refusing():
+            loop = background.submit(exec, code + "\nrun_scheduler()" * ("def " in code), {"step": step})
+            eventually(lambda: refused, TIMEOUT)
+        assert steps.wait(TIMEOUT)
+        refused.clear()
+        with backend.refusing():
+            eventually(lambda: refused, TIMEOUT)
+            steps.clear()
+        assert steps.wait(TIMEOUT)
+        assert not loop.done()
+    finally:
+        candidates[0].close()
+        candidates[0]._thread.join(TIMEOUT)
+    loop.result(TIMEOUT)
