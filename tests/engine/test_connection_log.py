@@ -198,8 +198,9 @@ def test_forked_child_logs_only_its_own_connections_before_it_exits(
 
 
 @pytest.mark.slow
-def test_handler_may_switch_greenlets(valkey: LocalNode) -> None:
-    patch = "from gevent import monkey, sleep; monkey.patch_all()\n"
+@pytest.mark.parametrize("patches_threads", [True, False])
+def test_handler_may_switch_greenlets(valkey: LocalNode, patches_threads: bool) -> None:
+    patch = f"from gevent import monkey, sleep; monkey.patch_all(thread={patches_threads})\n"
     switch = "import logging; logging.getLogger('redbolt').addFilter(lambda record: sleep(0.001) or True)\n"
     expected = [f"MainProcess {discarded(valkey, UNUSED)}", f"MainProcess {opened(valkey)}"]
     assert run(patch + switch + PROGRAM + "redbolt.close()", valkey, "pure") == expected

@@ -14,7 +14,13 @@ import time
 from typing import Final, Protocol
 
 from redbolt._base import clock, greenlets, process
-from redbolt._base.background import BackgroundThread, RealThread, max_blocking_time, real_lock
+from redbolt._base.background import (
+    BackgroundThread,
+    RealThread,
+    current_thread,
+    max_blocking_time,
+    real_lock,
+)
 from redbolt._base.clock import NEVER
 from redbolt._base.log import ErrorGuard
 from redbolt._base.pipe import Pipe
@@ -159,7 +165,7 @@ class Watchdog:
     def before_fork(self) -> None:
         """End the thread if nothing is left to do: Python warns about forks in programs with threads."""
         threads = {thread for thread in (self._last_started, self._thread) if thread is not None}
-        if threading.current_thread() in threads or not (self._exits_when_idle or self._are_jobs_idle()):
+        if current_thread() in threads or not (self._exits_when_idle or self._are_jobs_idle()):
             return
         if threads:
             self.request_exit()
@@ -210,7 +216,7 @@ class Watchdog:
 
     def _run(self) -> None:
         if self._run_lock.acquire(blocking=False):
-            self._thread = threading.current_thread()
+            self._thread = current_thread()
             self._run_loop()
 
     def _run_loop(self) -> None:

@@ -13,11 +13,17 @@ import pytest
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
-from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, each_library, require  # noqa: F401
+from tests.long.process.test_greenlets import (
+    LIBRARIES,
+    _no_guard_zones_on_the_stack,  # noqa: F401
+    each_library,
+    each_mode,
+    require,
+)
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.programs import expect, finish, program, send_line
-from tests.support.programs.greenlets import patch_first_flags
+from tests.support.programs.greenlets import REAL_THREADS, patch_first_flags
 from tests.support.proxy import FaultProxy
 from tests.support.timing_checks import timing_check
 
@@ -35,12 +41,10 @@ def holder_process(library, request):
     require(library)
 
     @contextmanager
-    def run(
-        url: str, wake: Callable[[], object], hubs: int = 1, has_real_threads: bool = False, **options: Any
-    ) -> Iterator[None]:
+    def run(url: str, wake: Callable[[], object], hubs: int = 1, **options: Any) -> Iterator[None]:
         flags = patch_first_flags(library)
-        if has_real_threads:
-            flags = [flag.replace("patch_all()", "patch_all(thread=False)") for flag in flags]
+        if "select=False" in flags[1]:
+            hubs = 0  # redis-py then waits for a message outside the hub
         closes = request.param == "after close"
         with program(
             "greenlet_exits", "exit_while_holding", flags, url=url, hubs=hubs, closes=closes, **options
@@ -72,21 +76,21 @@ def stall_new_connections(proxy: FaultProxy) -> None:
 
 
 @pytest.mark.gate
-@each_library
+@each_mode
 def test_the_exit_is_clean_while_a_thread_listens_to_a_sentinel(holder_process, sentinel):
     group, proxy, url = sentinel
     with holder_process(url, proxy.reset_connections):
         eventually(lambda: any(client["sub"] != "0" for client in client_list(group.sentinels[0])))
 
 
-@each_library
+@each_mode
 def test_the_exit_is_clean_while_a_thread_connects_to_a_sentinel(holder_process, sentinel):
     _, proxy, url = sentinel
     with holder_process(url, proxy.reset_connections):
         stall_new_connections(proxy)
 
 
-@each_library
+@each_mode
 def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(holder_process, sentinel):
     group, proxy, url = sentinel
     with holder_process(url, proxy.reset_connections, hubs=2):
@@ -95,14 +99,10 @@ def test_the_exit_is_clean_while_a_renewal_asks_for_the_primary(holder_process, 
         raw(group.primary, "CLIENT", "KILL", "TYPE", "normal")
 
 
-@pytest.mark.parametrize(
-    ("library", "threads"), [("gevent", "patched"), ("gevent", "real"), ("eventlet", "patched")]
-)
-def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(holder_process, valkey, threads):
+@each_mode
+def test_the_exit_is_clean_while_a_renewal_connects_with_the_clients_class(holder_process, valkey):
     with FaultProxy(valkey) as proxy:
-        with holder_process(
-            proxy.url, proxy.reset_connections, has_real_threads=threads == "real", custom_connect=True
-        ):
+        with holder_process(proxy.url, proxy.reset_connections, custom_connect=True):
             stall_new_connections(proxy)
 
 
@@ -130,7 +130,7 @@ def test_the_exit_is_clean_while_a_renewal_logs_in_to_a_database(holder_process,
             stall_new_connections(proxy)
 
 
-@each_library
+@each_mode
 def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
     require(library)
     with program(
@@ -139,7 +139,8 @@ def test_short_programs_behind_sentinel_exit_with_0(library, sentinel):
         assert json.loads(finish(child, 120)) == [0] * 80
 
 
-@each_library
+# The native engine stops renewing in its own exit handler, with or without greenlets.
+@pytest.mark.parametrize("library", [*LIBRARIES, *(mode for mode in REAL_THREADS if mode.endswith("pure"))])
 def test_lease_is_still_renewed_during_the_last_exit_handler(library, sentinel):
     require(library)
     group, _, url = sentinel

@@ -10,12 +10,17 @@ import pytest
 
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.clients.test_cluster import SlotMove
-from tests.long.process.test_greenlets import _no_guard_zones_on_the_stack, each_library, require  # noqa: F401
+from tests.long.process.test_greenlets import (
+    _no_guard_zones_on_the_stack,  # noqa: F401
+    each_library,
+    each_mode,
+    require,
+)
 from tests.support.clients import Client, eventually, raw
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.greenlets import patch_first_flags
 
-pytestmark = [pytest.mark.slow, each_library]
+pytestmark = pytest.mark.slow
 NAME = "invoice"
 SHORT_LIVED_LOCKS = r"\{invoice\}:\d+:\d+"
 """Matches the names of the busy greenlets' locks, which a failover may lose before they are replicated."""
@@ -55,6 +60,7 @@ def wait_for_renewal(node: LocalNode, is_importing: bool = False) -> None:
 
 
 @pytest.mark.parametrize("mode", ["address", "host name", pytest.param("TLS", marks=pytest.mark.optional)])
+@each_mode
 def test_lease_survives_killed_connections(holder, mode):
     if mode == "TLS" and not (shutil.which("redis-server") and shutil.which("openssl")):
         pytest.skip("TLS needs redis-server and openssl")
@@ -67,6 +73,7 @@ def test_lease_survives_killed_connections(holder, mode):
                 wait_for_renewal(node)
 
 
+@each_mode
 def test_a_lease_follows_a_planned_failover(holder):
     with LocalSentinels(1, 1, down_after=5) as group, holder(group.url):
         old = group.primary
@@ -77,6 +84,7 @@ def test_a_lease_follows_a_planned_failover(holder):
             wait_for_renewal(group.primary)
 
 
+@each_mode
 def test_a_lease_follows_a_moving_slot(holder):
     with LocalCluster() as cluster, holder(cluster.url):
         move = SlotMove(cluster, NAME)
@@ -90,6 +98,7 @@ def test_a_lease_follows_a_moving_slot(holder):
 
 
 @pytest.mark.parametrize("scenario", ["starts_from_background", "wakes_without_switching", "shares_a_mutex"])
+@each_library
 def test_real_threads_and_greenlets_work_together(library, scenario):
     require(library)
     with program("greenlet_faults", scenario, patch_first_flags(library)) as process:

@@ -18,7 +18,7 @@ from urllib.request import urlopen
 import pytest
 
 from redbolt._base import process as _process
-from redbolt.local import LocalCluster, LocalNode, LocalNodes
+from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
 from tests.support.clients import SLACK, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.deployments import LOCK_TYPES
@@ -28,6 +28,7 @@ from tests.support.programs.greenlets import (
     PATCH_AFTER_IMPORT,
     PATCH_AFTER_LOCKS,
     PATCH_FIRST,
+    REAL_THREADS,
     patch_first_flags,
 )
 from tests.support.timing_checks import timing_check
@@ -37,12 +38,15 @@ LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
 PATCH_TIMES = (PATCH_FIRST, PATCH_AFTER_IMPORT, PATCH_AFTER_LOCKS)
 
 each_library = pytest.mark.parametrize("library", LIBRARIES)
+each_mode = pytest.mark.parametrize("library", [*LIBRARIES, *REAL_THREADS])
+with_real_threads = pytest.mark.parametrize("library", REAL_THREADS)
 each_patch_time = pytest.mark.parametrize("when", PATCH_TIMES)
 
 
 def require(*packages: str) -> None:
     """Skip the test if one of these packages is missing; in CI, fail it."""
-    missing = [package for package in packages if importlib.util.find_spec(package) is None]
+    names = [package.partition("-")[0] for package in packages]  # a mode begins with its library
+    missing = [name for name in names if importlib.util.find_spec(name) is None]
     if missing and os.environ.get("CI"):
         pytest.fail(f"not installed: {', '.join(missing)}")
     if missing:
@@ -164,7 +168,7 @@ def test_a_greenlet_that_stops_waiting_leaves_the_queue(library: str, when: str,
 @pytest.mark.slow
 @pytest.mark.gate
 @pytest.mark.skipif(sys.platform != "linux", reason="counting native threads needs Linux's /proc")
-@each_library
+@each_mode
 @pytest.mark.parametrize(
     "mode", ["patched first", "patched later", "reconnects", "dials", "postgresql", "mariadb"]
 )
@@ -185,9 +189,33 @@ def test_lease_is_renewed_while_all_greenlets_are_blocked(library, mode, valkey,
 
 
 @pytest.mark.slow
-@each_library
+@each_mode
 def test_blocked_greenlet_hub_does_not_cause_connect_timeouts(library, valkey):
     assert run_scenario("connects_late", library, PATCH_FIRST, url=valkey.url) == [True] * 10
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@with_real_threads
+def test_installed_locks_take_turns_if_threads_are_not_patched(library, valkey):
+    assert run_scenario("takes_turns", library, PATCH_FIRST, url=valkey.url) == [1, 1, 1]
+
+
+@pytest.mark.slow
+@with_real_threads
+@pytest.mark.parametrize("backend", ["valkey", "postgresql"])
+def test_only_a_waiting_greenlet_warns_that_threads_are_not_patched(library, backend, request):
+    url = request.getfixturevalue(backend).url
+    assert run_scenario("warns_of_waits", library, PATCH_FIRST, url=url) == [0, 0, 0, 1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@with_real_threads
+def test_sentinel_and_cluster_leak_no_descriptors_if_threads_are_not_patched(library):
+    with LocalSentinels(1, 1, down_after=20) as group, LocalCluster() as cluster:
+        growth = run_scenario("reopens", library, PATCH_FIRST, urls=[group.url, cluster.url])
+    assert growth < 20  # a few more threads may have been needed at once; a leak grows in each of 20 rounds
 
 
 @pytest.mark.slow

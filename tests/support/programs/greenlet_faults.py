@@ -10,7 +10,6 @@ import ssl
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import redbolt
@@ -36,15 +35,17 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
                     return
             time.sleep(0.02)
 
-    with redbolt.Lock(url, key, LEASE, renew=True) as lock, ThreadPoolExecutor(20) as pool:
-        workers = [pool.submit(work, worker) for worker in range(0 if is_blocked else 20)]
+    with redbolt.Lock(url, key, LEASE, renew=True) as lock:
+        workers = [threading.Thread(target=work, args=[each]) for each in range(0 if is_blocked else 20)]
+        for worker in workers:
+            worker.start()
         print("holding", flush=True)
         if not is_blocked:
             select.select([sys.stdin], [], [])
         sys.stdin.readline()  # not monkey-patched, so this call blocks all greenlets
         is_over = True
         for worker in workers:
-            worker.result()
+            worker.join()  # an error goes to standard error, which fails the test
         is_kept = lock.owned()
     redbolt.close()
     assert (ssl.SSLContext, ssl.SSLSocket) == tls_classes

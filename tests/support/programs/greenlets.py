@@ -9,6 +9,7 @@ import io
 import logging
 import os
 import sys
+import threading
 import time
 import warnings
 import weakref
@@ -35,6 +36,21 @@ PATCHES = {
     "eventlet": "import warnings; warnings.simplefilter('ignore'); import eventlet; eventlet.monkey_patch()",
 }
 
+_ALL_BUT_THREADS = {
+    "gevent": PATCHES["gevent"].replace("patch_all()", "patch_all(thread=False)"),
+    "grequests": PATCHES["gevent"].replace("patch_all()", "patch_all(thread=False, select=False)"),
+    "eventlet": PATCHES["eventlet"].replace("monkey_patch()", "monkey_patch(thread=False)"),
+}
+_FORCE_PURE = "import os; os.environ['REDBOLT_ENGINE'] = 'pure'; "
+REAL_THREADS: Final = {
+    "gevent-real-threads": _ALL_BUT_THREADS["grequests"],
+    "gevent-real-threads-pure": _FORCE_PURE + _ALL_BUT_THREADS["gevent"],
+    "eventlet-real-threads": _ALL_BUT_THREADS["eventlet"],
+    "eventlet-real-threads-pure": _FORCE_PURE + _ALL_BUT_THREADS["eventlet"],
+}
+"""Modes that patch everything but threads, so that either engine can be used. The first is grequests' own."""
+PATCHES |= REAL_THREADS
+
 
 def patch_first_flags(library: str) -> tuple[str, str]:
     """Interpreter flags that patch threads before this program runs."""
@@ -46,7 +62,7 @@ class Greenlets:
     """The functions of gevent or eventlet that the tests use. Threads are patched at the moment ``when``."""
 
     def __init__(self, library: str, when: str) -> None:
-        self.library = library
+        self.library = library.partition("-")[0]
         self.when = when
         if when != PATCH_FIRST:
             assert "redbolt" not in sys.modules
@@ -377,6 +393,89 @@ def warns(library: str, when: str, url: str) -> list[str]:
     return messages
 
 
+def warns_of_waits(library: str, when: str, url: str) -> list[int]:
+    """Wait for a held lock in the main greenlet, in real threads, and then twice in a spawned greenlet.
+    Return the number of warnings after each wait.
+    """
+    greenlets = Greenlets(library, when)
+    import redbolt
+
+    messages: list[str] = []
+    handler: Any = logging.Handler()
+    handler.emit = lambda record: messages.append(record.getMessage())
+    logging.getLogger("redbolt").addHandler(handler)
+    servers, counts = redbolt.connect(url), []
+
+    def wait() -> None:
+        assert not servers.lock("name").acquire(blocking_timeout=0.3)
+        counts.append(sum("has not patched threads" in message for message in messages))
+
+    def in_new_thread(function: Callable[[], object]) -> None:
+        (thread := threading.Thread(target=function)).start()
+        thread.join()
+
+    lock, is_held, may_end = servers.lock("name"), threading.Event(), threading.Event()
+
+    def hold() -> None:
+        with lock:
+            is_held.set()
+            may_end.wait()
+
+    (holder := threading.Thread(target=hold, daemon=True)).start()
+    assert is_held.wait(30)
+    time.sleep(0)  # the main thread has a hub from now on
+    wait()
+    in_new_thread(wait)
+    greenlets.in_thread(wait)
+    for _ in range(2):
+        greenlets.wait(greenlets.spawn(wait))
+    may_end.set()
+    holder.join()
+    return counts
+
+
+def takes_turns(library: str, when: str, url: str) -> list[int]:
+    """Three greenlets use redis-py's lock after `install`. Return how many holders each one saw."""
+    greenlets = Greenlets(library, when)
+    import redis
+
+    import redbolt.compat
+
+    redbolt.compat.install()
+    inside: list[None] = []
+
+    def work() -> int:
+        with client.lock("name", timeout=5):
+            inside.append(None)
+            time.sleep(0.02)  # the other greenlets run meanwhile
+            count = len(inside)
+            inside.pop()
+            return count
+
+    with redis.Redis.from_url(url) as client:
+        return [greenlets.wait(each) for each in [greenlets.spawn(work) for _ in range(3)]]
+
+
+def reopens(library: str, when: str, urls: list[str]) -> int:
+    """Use locks and close them, again and again. Return the growth in descriptors after a warm-up."""
+    import redbolt
+    from redbolt._base.background import ForegroundThread
+
+    def descriptors_after(rounds: int) -> int:
+        for _ in range(rounds):
+            for url in urls:
+                with redbolt.Lock(url, "name", blocking_timeout=30):
+                    pass
+            redbolt.close()
+            (thread := ForegroundThread(partial(time.sleep, 0.001), "callback")).start()
+            thread.join()
+        gc.collect()
+        return len(os.listdir("/dev/fd"))
+
+    before = descriptors_after(3)
+    return descriptors_after(20) - before
+
+
 def aborted_waits(library: str, when: str, urls: list[str]) -> dict[str, list[Any]]:
     """Greenlets that wait for a lock are killed, or reach a timeout of gevent or eventlet."""
     greenlets = Greenlets(library, when)
@@ -505,6 +604,9 @@ if __name__ == "__main__":
                 blocked_hub,
                 connects_late,
                 warns,
+                warns_of_waits,
+                takes_turns,
+                reopens,
             )
         }
     )

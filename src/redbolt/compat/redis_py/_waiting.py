@@ -223,11 +223,9 @@ class _TimeProxy:
 
     def sleep(self, seconds: float) -> None:
         waiter, sender = _sender_for_wait(seconds)
-        is_real = str(getattr(time.sleep, "__module__", "")).partition(".")[0] in (
-            "time",
-            "gevent",
-            "eventlet",
-        )
+        # If `sleep` is patched but threads are not, our own wait would block the holder's greenlet.
+        library = str(getattr(time.sleep, "__module__", "")).partition(".")[0]
+        is_real = library in ("time", process.patched_by() or "time")
         if waiter is None or sender is None or not is_real:
             time.sleep(seconds)
         else:
