@@ -68,6 +68,7 @@ def run(
     skipped: int,
     succeeded: Callable[[], object],
     refused: Callable[[], object],
+    single_child: bool = False,
 ) -> int:
     """Acquire a lock, and run a command while it is held.
 
@@ -80,6 +81,7 @@ def run(
         skipped: the exit code if the lock was not acquired.
         succeeded: called before the release if the command has returned 0.
         refused: called after reporting that somebody else holds the lock.
+        single_child: whether signals are forwarded to the command alone, without its descendants.
 
     Returns:
         The command's exit code, or one of the exit codes defined in this module.
@@ -98,7 +100,7 @@ def run(
                 report(f"{quoted(lock.name)} is taken: {_describe_holder(lock)}")
                 refused()
             return skipped
-        code = _run(backend, lock, command, ttl, max_hold)
+        code = _run(backend, lock, command, ttl, max_hold, single_child)
         if code == 0:
             succeeded()
     except LockError as error:
@@ -113,9 +115,11 @@ def run(
     return code
 
 
-def _run(backend: Backend, lock: Any, command: Sequence[str], ttl: float, max_hold: float) -> int:
+def _run(
+    backend: Backend, lock: Any, command: Sequence[str], ttl: float, max_hold: float, single_child: bool
+) -> int:
     try:
-        with _Command(command, _environment(lock, backend.fence(lock))) as process:
+        with _Command(command, _environment(lock, backend.fence(lock)), single_child) as process:
             return process.watch(lock, backend.validity(lock, ttl), max_hold)
     except FileNotFoundError:
         report(f"there is no command {quoted(command[0])}, or its interpreter is missing")
@@ -174,8 +178,9 @@ class _Command:
     the processes.
     """
 
-    def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
+    def __init__(self, command: Sequence[str], environment: dict[str, str], single_child: bool) -> None:
         self._command, self._environment = command, environment
+        self._single_child = single_child  # whether signals go to the command alone, until `_terminate_all`
         # Receives 0 when the command has exited, or the number of a stop signal.
         self._events: SimpleQueue[int] = SimpleQueue()
         self._pending_signals: list[int] = []  # signals that came before the command had started
@@ -192,14 +197,16 @@ class _Command:
         if _unignored_signals(signal.SIGTSTP):
             signal.signal(signal.SIGTSTP, self._queue_stop_signal)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard exit codes
-        self._tree = ProcessTree(self._command, self._environment, not self._terminal.is_shared)
+        self._tree = ProcessTree(
+            self._command, self._environment, not self._terminal.is_shared, self._single_child
+        )
         self._has_started = True
         # Ignore SIGTTOU, which would stop this process when it takes the terminal back. Ignore SIGTTIN,
         # because a pager in this process group may try to read from the terminal.
         for number in (signal.SIGTTOU, signal.SIGTTIN):
             signal.signal(number, signal.SIG_IGN)
         for pending in self._pending_signals:
-            self._tree.send(pending)
+            self._forward_signal(pending, None)
         self._wait_thread = threading.Thread(target=self._wait, daemon=True)  # noqa: TID251
         self._wait_thread.start()
         return self
@@ -243,6 +250,8 @@ class _Command:
                 self._exit_code = os.waitstatus_to_exitcode(number)
                 if self._exit_code >= 0 and not self._is_terminating:
                     break
+                if self._single_child:  # nothing has told the remaining descendants to exit
+                    self._terminate_all()
         else:
             self._tree.kill_unguarded()
             self._exit_code = -signal.SIGKILL
@@ -285,8 +294,14 @@ class _Command:
         self._is_terminating |= number in _TERMINATING_SIGNALS
         if not self._has_started:
             self._pending_signals.append(number)
+        elif self._single_child:
+            self._tree.send_to_command(number)
         else:
             self._tree.send(number)
+
+    def _terminate_all(self) -> None:
+        self._single_child = False
+        self._forward_signal(signal.SIGTERM, None)
 
     def _kill(self) -> None:
         self._is_terminating = True
@@ -323,7 +338,7 @@ class _Command:
             report_thread = threading.Thread(target=report, args=(text,), daemon=True)  # noqa: TID251
             report_thread.start()
             grace = min(lock.left(), ttl / 3) - ttl / 10 if lock.held else min(_KILL_GRACE_PERIOD, ttl / 10)
-            self._forward_signal(signal.SIGTERM, None)
+            self._terminate_all()
             self._wait_thread.join(max(0.0, grace))
             self._kill()
             report_thread.join(1)
