@@ -1,5 +1,6 @@
 """A URL in place of a name, or an invalid REDBOLT_ENGINE, is a usage error in every subcommand."""
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -28,24 +29,31 @@ def usage_error(node, command, name, **environment):
 def test_url_in_place_of_a_name_is_refused_without_its_password(valkey):
     address = f"{valkey.host}:{valkey.port}"
     cases = [(command, f"redis://:maple77@{address}") for command in COMMANDS]
-    cases += [("who {}", f"{scheme}://{user}{address}") for scheme in SCHEMES for user in ("", ":maple77@")]
-    cases += [
-        ("who {}", f"rdis://ann:maple77@{address}"),
-        ("stock set chair 1 --yes --id {}", f"redis://:maple77@{address}"),
-        (f"who {{}} --node {valkey.url}", f"redis://{address}?password=maple77"),
-    ]
+    cases += [("who {}", f"{scheme}://:maple77@{address}") for scheme in SCHEMES]
+    cases += [("stock set chair 1 --yes --id {}", f"redis://:maple77@{address}")]
     for command, url in cases:
         output = usage_error(valkey, command, url)
         assert "name the server with --node" in output
         assert "maple77" not in output
 
 
+def test_any_url_is_refused_as_a_name_if_no_server_is_given(valkey, monkeypatch):
+    """Only the arguments are parsed, so that nothing can reach the default server."""
+    monkeypatch.delenv("REDBOLT_NODE", raising=False)
+    address = f"{valkey.host}:{valkey.port}"
+    for url in f"rdis://ann:maple77@{address}", *(f"{scheme}://{address}" for scheme in SCHEMES):
+        with pytest.raises(click.UsageError, match="name the server with --node") as refusal:
+            cli.commands["who"].make_context("who", [url])
+        assert "maple77" not in refusal.value.format_message()
+
+
 def test_other_urls_are_valid_names(valkey):
-    for name in "https://shop.example:8443/@ann", "migrate:mysql://db/shop", "redis:ann@shop":
+    for name in "https://shop.example:8443/@ann", "migrate:mysql://db/shop", "redis:ann@shop", "mysql://db/a":
         with redbolt.Lock(valkey.url, name):
             assert CliRunner(env={"REDBOLT_NODE": valkey.url}).invoke(cli, ["who", name]).exit_code == 0
-    with redbolt.Lock(valkey.url, "mysql://db/shop"):
-        assert invoke(valkey.url, "who", "mysql://db/shop").exit_code == 0
+    for name in "postgres://app@db/orders", "ftp://anonymous:guest@mirror/file":
+        with redbolt.Lock(valkey.url, name):
+            assert invoke(valkey.url, "who", name).exit_code == 0
 
 
 @pytest.mark.parametrize("engine", ["Pure", "native "])

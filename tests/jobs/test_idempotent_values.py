@@ -139,6 +139,15 @@ def test_nan_beside_a_valid_id_is_accepted(name):
     assert name_maker(name, lambda row: 0)(({"id": float("nan")},), {}) == "pay:nan"  # `locked` allows this
 
 
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [(lambda row: f"fill-nan:{row['id']}", "fill-nan:7"), (lambda row: row["mail"][:-4], "hernan")],
+)
+def test_name_that_merely_has_the_letters_of_nan_is_accepted(name, expected):
+    row = {"id": 7, "mail": "hernan@a.b", "discount": float("nan")}
+    assert name_maker(name, lambda row: 0, needs_ids=True)((row,), {}) == expected
+
+
 def test_class_named_only_in_inner_code_is_restored(decorator):
     def by_generator(order_id):
         return next(Line(Decimal(price), None) for price in (1,))

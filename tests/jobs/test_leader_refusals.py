@@ -109,7 +109,7 @@ def on_zookeeper(request, name):
 def backend(request, forced_engine, monkeypatch):
     """A server that refuses its clients within ``with backend.refusing():``."""
     for api in "redbolt", "redbolt.asyncio":
-        monkeypatch.setattr(f"{api}.election._ERROR_BACKOFF", 0.05)
+        monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
     name = uuid.uuid4().hex
     with contextmanager(request.param)(request, name) as (url, refuse, accept):
         options = {"timeout": 2, "renew": True} if request.param is on_valkey else {"timeout": 2}
@@ -212,3 +212,13 @@ def test_recipe_outlasts_refusals_at_the_start_and_later(backend, refused, backg
         candidates[0].close()
         candidates[0]._thread.join(TIMEOUT)
     loop.result(TIMEOUT)
+
+
+def test_brief_outage_at_the_start_is_not_logged(proxy, caplog, monkeypatch):
+    monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 600_000_000_000)
+    proxy.refuse()
+    with redbolt.election.Leader(proxy.url, "name") as leader:
+        eventually(lambda: leader._rejoin_delay)
+        proxy.accept()
+        assert leader.wait(TIMEOUT)
+    assert not caplog.messages

@@ -153,7 +153,7 @@ def test_step_down_pause_exceeds_the_polling_interval(election, options, pause):
 
 @pytest.mark.slow
 def test_wait_raises_setup_error_until_the_credentials_are_accepted(election, module, valkey, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
     user = uuid.uuid4().hex
 
     async def scenario(add_candidate):
@@ -176,7 +176,7 @@ def test_wait_raises_setup_error_until_the_credentials_are_accepted(election, mo
 
 
 def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, module, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
 
     def fail(*arguments, **options):
         raise OSError("too many open files")

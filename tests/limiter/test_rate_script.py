@@ -115,7 +115,7 @@ def test_added_longer_limit_does_not_count_deleted_bookings(new_limiter, server_
     assert [bool(call(after)) for _ in range(4)] == [True, True, True, False]
 
 
-@pytest.mark.parametrize(("weight", "last_call_ms"), [(1, 61_000), (5, 59_000)])
+@pytest.mark.parametrize(("weight", "last_call_ms"), [(1, 61_000), (5, 59_000), (5, 61_000)])
 def test_added_longer_limit_counts_the_first_booking_if_none_was_deleted(
     new_limiter, server_clock, weight, last_call_ms
 ):

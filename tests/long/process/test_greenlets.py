@@ -202,6 +202,12 @@ def test_installed_locks_take_turns_if_threads_are_not_patched(library, valkey):
 
 
 @pytest.mark.slow
+def test_pure_engine_yields_to_other_greenlets_if_only_threads_are_not_patched(proxy):
+    proxy.delay(down=0.1)
+    assert run_scenario("yields_in_requests", "gevent-real-threads-pure", PATCH_FIRST, url=proxy.url)
+
+
+@pytest.mark.slow
 @with_real_threads
 @pytest.mark.parametrize("backend", ["valkey", "postgresql"])
 def test_only_a_waiting_greenlet_warns_that_threads_are_not_patched(library, backend, request):

@@ -456,6 +456,20 @@ def takes_turns(library: str, when: str, url: str) -> list[int]:
         return [greenlets.wait(each) for each in [greenlets.spawn(work) for _ in range(3)]]
 
 
+def yields_in_requests(library: str, when: str, url: str) -> bool:
+    """Return whether another greenlet runs while the pure engine waits for a slow server."""
+    greenlets = Greenlets(library, when)
+    import redbolt
+
+    lock, turns = redbolt.Lock(url, "name", node_timeout=30), []
+    lock.locked()
+    other = greenlets.spawn(lambda: turns.append(None))
+    lock.locked()
+    has_run = bool(turns)
+    greenlets.wait(other)
+    return has_run
+
+
 def reopens(library: str, when: str, urls: list[str]) -> int:
     """Use locks and close them, again and again. Return the growth in descriptors after a warm-up."""
     import redbolt
@@ -606,6 +620,7 @@ if __name__ == "__main__":
                 warns,
                 warns_of_waits,
                 takes_turns,
+                yields_in_requests,
                 reopens,
             )
         }
