@@ -31,6 +31,9 @@ THREAD_COUNTS = (8, 64, 256)
 ITEM_COUNT = 1000
 REDIS_PY = "redis-py: with client.lock(name)"
 PLAIN, ASYNC_PLAIN = "with Lock(client, name)", "async with Lock(client, name)"
+OUTER, NESTED = "kept ReentrantLock, outer block", "kept ReentrantLock, nested block"
+MAX_NESTED_RATIO = 1.2
+"""The highest allowed time of a nested block, as a multiple of an outer one. Both take two round trips."""
 MAX_RATIO_TO_PLAIN = {
     "acquire() and release()": 1.15,
     "acquire(blocking=False) and release()": 1.15,
@@ -122,6 +125,7 @@ class LockPatterns(Table):
         yield redbolt_row("kept Lock, fixed lease, acquire and release", partial(Caller, call=reused))
         yield from self._option_rows(client)
         yield from self._lock_type_rows(client)
+        yield from self._reentry_rows(client)
         yield from self._multi_lock_rows(client)
         yield from self._refusal_rows(client)
         yield from self._sale_rows(client)
@@ -203,6 +207,22 @@ class LockPatterns(Table):
         }
         for text, make in types.items():
             yield redbolt_row(f"with {text}", self._block_row(make))
+
+    def _reentry_rows(self, client: Any) -> Iterator[RowSpec]:
+        def row(name: str, is_nested: bool) -> Row:
+            lock = redbolt.ReentrantLock(client, self.setup.key())
+
+            def call(number: int) -> None:
+                with lock:
+                    pass
+
+            caller = Caller(name, call)
+            if is_nested:
+                caller.slice_context = lambda: lock
+            return caller
+
+        yield redbolt_row(OUTER, partial(row, is_nested=False))
+        yield redbolt_row(NESTED, partial(row, is_nested=True), peer=OUTER)
 
     def _multi_lock_rows(self, client: Any) -> Iterator[RowSpec]:
         prefix = self.prefix
@@ -310,6 +330,9 @@ class LockPatterns(Table):
             row["targets"].append(
                 at_most(MAX_RATIO_TO_PLAIN[name], "a plain block", row["of_plain"]["median"])
             )
+        if name == NESTED:
+            row["of_outer"] = summary(ratios(slices[name], slices[OUTER]))
+            row["targets"].append(at_most(MAX_NESTED_RATIO, "an outer block", row["of_outer"]["median"]))
         return row
 
     def run(self, step: Callable[[], None]) -> Result:
