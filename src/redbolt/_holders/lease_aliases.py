@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import copy
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
@@ -16,7 +17,7 @@ def _alias(name: str) -> Any:
 
 
 class LeaseAliases:
-    """A base class of `Lease` that forwards each alias to the lease's own members."""
+    """A base class of `Lease` with its former members."""
 
     __slots__ = ()
 
@@ -49,3 +50,26 @@ class LeaseAliases:
         lease = cast("Lease", self)
         renewal = lease.renewal
         return lease._loss_code != 0 or (renewal is not None and renewal.lost != 0) or lease.inherited
+
+    def is_of(self, lock: object) -> bool:
+        """Whether the lease belongs to the lock object of this weak reference."""
+        return cast("Lease", self)._lock is lock
+
+    def successor(self, owner: int) -> Lease:
+        """Return a copy of the lease for a new owner. The caller must call `pass_on` on the original."""
+        successor = copy(cast("Lease", self))
+        successor.owner = owner
+        successor.count = 1
+        successor.blocks = 0
+        successor.holds = None
+        successor.on_lost = None
+        successor._lock = None
+        return successor
+
+    def pass_on(self) -> None:
+        """End this lease, and leave its renewal to its `successor`."""
+        lease = cast("Lease", self)
+        renewal, lease.renewal = lease.renewal, None
+        lease._note_ended()
+        if lease._awaited and renewal is not None:
+            renewal.wake_waiters()
