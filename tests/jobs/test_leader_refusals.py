@@ -108,8 +108,7 @@ def on_zookeeper(request, name):
 )
 def backend(request, forced_engine, monkeypatch):
     """A server that refuses its clients within ``with backend.refusing():``."""
-    for api in "redbolt", "redbolt.asyncio":
-        monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
     name = uuid.uuid4().hex
     with contextmanager(request.param)(request, name) as (url, refuse, accept):
         options = {"timeout": 2, "renew": True} if request.param is on_valkey else {"timeout": 2}
