@@ -1,4 +1,6 @@
 # Growable byte buffers, and packed commands that several pending replies share.
+#
+# Counterparts: none.
 
 cdef bint buffer_reserve(Buffer* buffer, size_t more) noexcept nogil:
     cdef size_t capacity = buffer.capacity

@@ -1,5 +1,7 @@
 # Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module
 # and line number.
+#
+# Counterparts: src/redbolt/_holders/labels.py.
 
 from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final

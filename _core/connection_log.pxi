@@ -1,4 +1,6 @@
 # Queues an event for each opened and each discarded connection; see `redbolt._engine.connection_log`.
+#
+# Counterparts: src/redbolt/_pure/connection.py, src/redbolt/_pure/connection_opener.py.
 
 from redbolt._engine import connection_log as _connection_log
 

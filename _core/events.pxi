@@ -1,4 +1,6 @@
 # Key tracker events. The connection set buffers them in arrival order until the loop adapter takes them.
+#
+# Counterparts: src/redbolt/_pure/connection_set.py, src/redbolt/_pure/node_state.py.
 
 from redbolt._engine import contract
 

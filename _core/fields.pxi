@@ -3,6 +3,8 @@
 #
 # tests/operations/steps/test_cython_parity.py fails if the two implementations differ in their fields or
 # defaults.
+#
+# Counterparts: src/redbolt/_holders/fields.py.
 
 from cython cimport auto_pickle
 

@@ -1,4 +1,6 @@
 # Declarations for hiredis' incremental reply reader and for its callbacks in reply.h.
+#
+# Counterparts: none.
 from libc.stdint cimport uint64_t
 
 cdef extern from "reply.h" nogil:

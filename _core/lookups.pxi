@@ -1,5 +1,7 @@
 # Dictionary and attribute lookups that remember where they found their value. A `with` statement makes about
 # thirty of them; see the "Lock" row of the instruction-count benchmark.
+#
+# Counterparts: none.
 
 from cpython.dict cimport PyDict_Next
 from cpython.ref cimport PyObject

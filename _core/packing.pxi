@@ -1,5 +1,7 @@
 # The Cython implementation of `redbolt._redis.packing.pack_arguments`. It speeds up the "transaction" and
 # "hot transaction" rows of the instruction-count benchmark.
+#
+# Counterparts: src/redbolt/_redis/packing.py.
 
 from redbolt._redis import packing as _packing
 

@@ -1,5 +1,7 @@
 /* Operating system and compiler features that differ between Linux and macOS, or that Cython cannot
- * express. */
+ * express.
+ *
+ * Counterparts: src/redbolt/_pure/connection_opener.py, src/redbolt/_pure/descriptors.py. */
 #ifndef REDBOLT_PORTABLE_H
 #define REDBOLT_PORTABLE_H
 

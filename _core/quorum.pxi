@@ -1,5 +1,7 @@
 # C implementation of redbolt._redis.quorum and redbolt._redis.server_errors. A test compares it exhaustively
 # with the Python version.
+#
+# Counterparts: src/redbolt/_redis/quorum.py, src/redbolt/_redis/server_errors.py.
 
 from redbolt._redis import quorum as quorum_rules
 from redbolt._redis import server_errors

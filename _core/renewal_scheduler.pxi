@@ -1,6 +1,8 @@
 # Lease renewal. The watchdog renews leases on a separate connection set in each engine (the renewal
 # connections); see `redbolt._engine.Renewal`. renewal_mutex guards all of this, and the watchdog never needs
 # the GIL for it.
+#
+# Counterparts: src/redbolt/_pure/renewal_scheduler.py.
 
 
 # ---- the heap ----

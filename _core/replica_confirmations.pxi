@@ -1,6 +1,8 @@
 # Shared replication confirmations. WAIT and WAITAOF block their connection and cover all earlier writes on
 # it. An event loop therefore follows each batch of writes with just one such command per combination of
 # replica count and timeout. Callers hold the mutex of any connection that they pass to these functions.
+#
+# Counterparts: src/redbolt/_pure/batching_connection.py, src/redbolt/_pure/request.py.
 
 cdef inline bint can_share_confirmation(const Request* r, const Connection* conn) noexcept nogil:
     """Return whether the request ends with a WAIT and the connection buffers its output until the next flush.

@@ -1,6 +1,8 @@
 /* Callbacks for the hiredis reply parser. They keep only the outermost value of a reply and, for a push
  * message, its kind and its key or channel. Locks need nothing more, and deeply nested replies from a hostile
- * server then use no memory or stack. */
+ * server then use no memory or stack.
+ *
+ * Counterparts: src/redbolt/_pure/resp.py. */
 #ifndef REDBOLT_REPLY_H
 #define REDBOLT_REPLY_H
 

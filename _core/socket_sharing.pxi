@@ -1,5 +1,9 @@
 # Socket sharing: when a node is full (at its connection limit), callers take turns using the open sockets.
 # See rule 20 of `redbolt._engine.contract`.
+#
+# Counterparts: src/redbolt/_pure/connection.py, src/redbolt/_pure/connection_opener.py,
+# src/redbolt/_pure/maintenance.py, src/redbolt/_pure/node_state.py, src/redbolt/_pure/pool.py,
+# src/redbolt/_pure/socket_sharing.py.
 
 from libc.string cimport strstr
 

@@ -1,4 +1,6 @@
 # Declarations for portable.h and the C library.
+#
+# Counterparts: none.
 from libc.stdint cimport int64_t, uint64_t, uint32_t
 
 cdef extern from "portable.h" nogil:

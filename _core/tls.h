@@ -2,7 +2,9 @@
  * build needs only its headers.
  *
  * A session sits between the socket and the reply reader. It encrypts output and decrypts input, but never
- * touches the socket. */
+ * touches the socket.
+ *
+ * Counterparts: src/redbolt/_pure/tls.py. */
 #ifndef REDBOLT_TLS_H
 #define REDBOLT_TLS_H
 

@@ -1,4 +1,6 @@
 # Declares tls.h.
+#
+# Counterparts: none.
 from libc.stdint cimport uint64_t
 from system cimport pthread_mutex_t, sockaddr, socklen_t
 

@@ -1,4 +1,7 @@
-"""The pure Python engine. It runs wherever Python does, and behaves the same as the native engine."""
+"""The pure Python engine. It runs wherever Python does, and behaves the same as the native engine.
+
+Counterparts: _core/core.pyx.
+"""
 
 from redbolt._pure.engine import Engine
 

@@ -1,4 +1,7 @@
-"""One connection of an event loop: the commands of one loop iteration are sent together."""
+"""One connection of an event loop: the commands of one loop iteration are sent together.
+
+Counterparts: _core/connection.pxi, _core/loop_request.pxi, _core/replica_confirmations.pxi.
+"""
 
 from __future__ import annotations
 

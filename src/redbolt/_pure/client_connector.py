@@ -3,6 +3,8 @@
 The class does the whole setup (name, TLS, credentials, HELLO, SELECT) with blocking calls, so it runs in
 daemon threads that are never joined. Afterwards its socket is read and written like any other; the connection
 object is only kept alive.
+
+Counterparts: none.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Opening a connection: resolve the node's name, and try its addresses until a socket is connected."""
+"""Opening a connection: resolve the node's name, and try its addresses until a socket is connected.
+
+Counterparts: _core/connection.pxi, _core/connection_log.pxi, _core/portable.h, _core/socket_sharing.pxi.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Sends a new connection's handshake commands and processes their replies. This module also sends the PING
 that checks whether an idle connection still works.
+
+Counterparts: _core/connection.pxi, _core/replies.pxi.
 """
 
 from __future__ import annotations

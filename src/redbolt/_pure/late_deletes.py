@@ -1,6 +1,8 @@
 """Records recent deletes that removed their token after the caller had stopped waiting.
 
 All engines share the list, since a cluster may retry a delete through the engine of another server.
+
+Counterparts: _core/late_deletes.pxi.
 """
 
 from __future__ import annotations

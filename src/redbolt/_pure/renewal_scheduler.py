@@ -3,6 +3,8 @@
 All leases of an engine are renewed on one connection set, which only the watchdog uses. Leases that are due
 at about the same time are sent together. While the watchdog works on a lease, it only computes and sends; it
 takes no lock that another thread could hold.
+
+Counterparts: _core/renewal.pxi, _core/renewal_requests.pxi, _core/renewal_scheduler.pxi.
 """
 
 from __future__ import annotations

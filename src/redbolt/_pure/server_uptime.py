@@ -1,5 +1,7 @@
 """Tracks each server's uptime on the local clock. The reported uptime alone is unreliable: it can be off by
 hours if the server's system clock is set just after startup.
+
+Counterparts: _core/node_state.pxi.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 See rule 20 of `redbolt._engine.contract`. No mutex is used: while a socket changes owners, it is always
 accounted for in either ``spares`` or ``users``.
+
+Counterparts: _core/socket_sharing.pxi.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""An event on which a thread waits until another thread of its process wakes it."""
+"""An event on which a thread waits until another thread of its process wakes it.
+
+Counterparts: _core/wake_event.pxi.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 The thread sleeps until the next job is due or a descriptor is ready. It exits after one second with no work
 and no spare connections, and is restarted on demand. It is an OS thread even when greenlets are in use. It is
 also a daemon thread, so it never blocks interpreter shutdown.
+
+Counterparts: _core/watchdog.pxi.
 """
 
 from __future__ import annotations
