@@ -137,7 +137,8 @@ static uint64_t rb_tls_hash_directories(uint64_t hash, const char *list) {
 static uint64_t rb_tls_fingerprint(const rb_tls_settings *s) {
     static const int files[] = {RB_CA_FILE, RB_SYSTEM_FILE, RB_CERTIFICATE, RB_KEY};
     uint64_t hash = 1;
-    for (size_t i = 0; i < sizeof files / sizeof *files; i++) hash = rb_tls_hash_file(hash, AT_FDCWD, s->text[files[i]]);
+    for (size_t i = 0; i < sizeof files / sizeof *files; i++)
+        hash = rb_tls_hash_file(hash, AT_FDCWD, s->text[files[i]]);
     if (!s->verifies) return hash;
     hash = rb_tls_hash_directories(hash, s->text[RB_CA_PATH]);
     return rb_tls_hash_directories(hash, s->text[RB_SYSTEM_PATH]);
