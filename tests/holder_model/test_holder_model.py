@@ -23,6 +23,7 @@ from .machine import Holder, Jobs
 
 PROGRAMS = int(os.environ.get("HOLDER_PROGRAMS", "120"))
 SEED = int(os.environ.get("HOLDER_SEED", "0"))
+BATCH = 500  # Hypothesis keeps all draws of a run, and a garbage collection of more would end short leases
 NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write read MultiLock"
 TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]
 
@@ -63,8 +64,9 @@ def types_on(server_fixture):
 
 
 def run_programs(backend, server_fixture, clock, count, machine):
+    count = count if machine is Holder else max(count // 10, min(count, 60))
     limits = settings(
-        max_examples=count if machine is Holder else max(count // 10, min(count, 60)),
+        max_examples=min(count, BATCH),
         stateful_step_count=12,
         deadline=None,
         database=None,
@@ -79,7 +81,8 @@ def run_programs(backend, server_fixture, clock, count, machine):
         }
         stack.callback((stalls := StallMonitor()).stop)
         setting = Setting(backend, types_on(server_fixture), clock, actors, lines, stalls)
-        run_state_machine_as_test(seed(SEED)(lambda: machine(setting)), settings=limits)
+        for first in range(0, count, BATCH):
+            run_state_machine_as_test(seed(SEED + (first << 16))(lambda: machine(setting)), settings=limits)
 
     print(f"seed {SEED}: {dict(setting.counts)}")
     assert setting.counts["ended by a stall"] < count / 5
