@@ -43,7 +43,9 @@ class CountDownLatch(CounterBase):
         return await run_async(set_count(lock, engine, count), engine)
 
     async def count_down(self) -> int:
-        """Decrement the count and return the new value. At zero, all waiters wake up.
+        """Decrement the count and return the new value. Waiters return when they see a count of zero.
+
+        If `set_count` follows at once, most waiters miss the zero and keep waiting.
 
         Raises:
             NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type. It is
