@@ -208,6 +208,12 @@ def test_pure_engine_yields_to_other_greenlets_if_only_threads_are_not_patched(p
 
 
 @pytest.mark.slow
+def test_short_threads_leave_no_hubs_if_only_threads_are_not_patched(proxy):
+    proxy.delay(down=0.005)
+    assert run_scenario("locks_in_short_threads", "gevent-real-threads-pure", PATCH_FIRST, url=proxy.url) < 10
+
+
+@pytest.mark.slow
 @with_real_threads
 @pytest.mark.parametrize("backend", ["valkey", "postgresql"])
 def test_only_a_waiting_greenlet_warns_that_threads_are_not_patched(library, backend, request):

@@ -470,6 +470,18 @@ def yields_in_requests(library: str, when: str, url: str) -> bool:
     return has_run
 
 
+def locks_in_short_threads(library: str, when: str, url: str) -> int:
+    """Use a lock in one real thread after another. Return the growth in descriptors."""
+    import redbolt
+
+    counts = []
+    for _ in range(20):
+        (thread := threading.Thread(target=redbolt.Lock(url, "name").locked)).start()
+        thread.join()
+        counts.append(len(os.listdir("/dev/fd")))
+    return counts[-1] - counts[0]
+
+
 def reopens(library: str, when: str, urls: list[str]) -> int:
     """Use locks and close them, again and again. Return the growth in descriptors after a warm-up."""
     import redbolt
@@ -621,6 +633,7 @@ if __name__ == "__main__":
                 warns_of_waits,
                 takes_turns,
                 yields_in_requests,
+                locks_in_short_threads,
                 reopens,
             )
         }

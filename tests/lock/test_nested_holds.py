@@ -1,4 +1,4 @@
-"""What a reentrant lock's holds do around a loss or a renewal."""
+"""What a reentrant lock's holds do around a loss, a renewal or a wrapped release."""
 
 import pytest
 
@@ -44,3 +44,21 @@ def test_renewal_just_after_an_extension_does_not_count_as_that_extension(valkey
             short.extend(90, replace_ttl=True)
             long.release()
             assert 60 < short.left() <= 90
+
+
+def test_nested_block_calls_a_release_that_a_tracer_has_wrapped(valkey, engine_kind):
+    class Traced:
+        """Forwards all attributes, even ``__func__``, as the wrappers of wrapt do."""
+
+        def __getattr__(self, name):
+            return getattr(release, name)
+
+        def __call__(self):
+            counts.append(lock.hold_count)
+            release()
+
+    lock, counts = redbolt.ReentrantLock(valkey.url, "name", engine=engine_kind), []
+    release, lock.release = lock.release, Traced()
+    with lock, lock:
+        pass
+    assert counts[0] == 2
