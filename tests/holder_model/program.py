@@ -74,7 +74,7 @@ class Program:
     retakes: after a loss, acquire the lock again at once, and skip the releases of the lost lease.
     users: the objects that have acquired or adopted the current lease.
     copies: on how many servers a RedLock's key has outlasted the last deletion.
-    unsure_losses: losses of a RedLock's quorum that only an unconfirmed release may have logged.
+    unsure_losses: losses of a RedLock's quorum that a renewal or an unconfirmed release may have reported.
     notified: how often each object's ``on_lost`` was called; ``must_notify`` and ``may_notify`` bound it.
     """
 
@@ -168,7 +168,8 @@ class Program:
             self.sales += entry.is_transaction
         if self.is_deleted and not self.entries and self.copies:
             self.is_deleted = False  # the token on one server is enough for a release
-            self.unsure_losses += not self.options[entry.index].confirm_release
+            self.unsure_losses += 1
+            self.may_notify.update(self.users)
         elif self.is_deleted and not self.entries:
             assert not self.options[entry.index].confirm_release, "the release has not reported the loss"
             self._handle_loss()
