@@ -115,7 +115,9 @@ class Model:
     def _restart(self, now, is_local):
         self.longest_lease = max(self.longest_lease, *(hold.options.lease for hold in self.holds))
         seconds = max(max(hold.options.lease, hold.extended_until - now) for hold in self.holds)
-        if not is_local or self.pick(now + seconds, self.expiry) != self.expiry:
+        if is_local:  # without a request, the drift allowance of the last one stays
+            self.expiry = self.pick(now + seconds, self.expiry)
+        else:
             self._write(now, seconds)
 
     def _write(self, now, seconds):
