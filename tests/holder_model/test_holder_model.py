@@ -20,6 +20,7 @@ from tests.support.owners import TaskOwner, ThreadOwner
 
 from . import backends
 from .machine import Holder, Jobs
+from .model import Options
 
 PROGRAMS = int(os.environ.get("HOLDER_PROGRAMS", "120"))
 SEED = int(os.environ.get("HOLDER_SEED", "0"))
@@ -27,8 +28,8 @@ BATCH = 500  # Hypothesis keeps all draws of a run, and a garbage collection of 
 NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write read MultiLock"
 TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]
 
+each_machine = pytest.mark.parametrize("machine", [Holder, Jobs], ids=["alone", "shared"])
 pytestmark = [
-    pytest.mark.parametrize("machine", [Holder, Jobs], ids=["alone", "shared"]),
     pytest.mark.timeout(300 + PROGRAMS),
     # Hypothesis looks for the owner of its own generator with gc.get_referrers, which skips frozen objects.
     pytest.mark.filterwarnings("ignore:It looks like `register_random`"),
@@ -63,6 +64,17 @@ def types_on(server_fixture):
     return {each.name: replace(each, features=deployment.features(each)) for each in offered}
 
 
+@contextmanager
+def setting_for(backend, server_fixture, clock):
+    with closing(backend), closing(LoopThread()) as loop, recorded_warnings() as lines, ExitStack() as stack:
+        actors = {
+            "threads": [Actor(stack.enter_context(ThreadOwner())) for _ in range(3)],
+            "tasks": [Actor(stack.enter_context(TaskOwner(loop))) for _ in range(3)],
+        }
+        stack.callback((stalls := StallMonitor()).stop)
+        yield Setting(backend, types_on(server_fixture), clock, actors, lines, stalls)
+
+
 def run_programs(backend, server_fixture, clock, count, machine):
     count = count if machine is Holder else max(count // 10, min(count, 60))
     limits = settings(
@@ -74,13 +86,7 @@ def run_programs(backend, server_fixture, clock, count, machine):
         report_multiple_bugs=False,
         suppress_health_check=list(HealthCheck),
     )
-    with closing(backend), closing(LoopThread()) as loop, recorded_warnings() as lines, ExitStack() as stack:
-        actors = {
-            "threads": [Actor(stack.enter_context(ThreadOwner())) for _ in range(3)],
-            "tasks": [Actor(stack.enter_context(TaskOwner(loop))) for _ in range(3)],
-        }
-        stack.callback((stalls := StallMonitor()).stop)
-        setting = Setting(backend, types_on(server_fixture), clock, actors, lines, stalls)
+    with setting_for(backend, server_fixture, clock) as setting:
         for first in range(0, count, BATCH):
             run_state_machine_as_test(seed(SEED + (first << 16))(lambda: machine(setting)), settings=limits)
 
@@ -88,6 +94,7 @@ def run_programs(backend, server_fixture, clock, count, machine):
     assert setting.counts["ended by a stall"] < count / 5
 
 
+@each_machine
 @pytest.mark.parametrize("server_fixture", ["valkeys"])
 def test_a_holder_on_valkey_behaves_as_the_manual_says(
     forced_engine, servers, server_fixture, clock, machine
@@ -97,6 +104,7 @@ def test_a_holder_on_valkey_behaves_as_the_manual_says(
 
 @pytest.mark.optional
 @pytest.mark.gate(whole=True)
+@each_machine
 @pytest.mark.parametrize("server_fixture", ["postgresql", "mariadb"])
 def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixture, clock, machine):
     run_programs(backends.Database(servers), server_fixture, clock, max(PROGRAMS // 40, 30), machine)
@@ -104,6 +112,7 @@ def test_a_holder_on_a_database_behaves_as_the_manual_says(servers, server_fixtu
 
 @pytest.mark.peers
 @pytest.mark.gate
+@each_machine
 @pytest.mark.parametrize("server_fixture", ["zookeepers"])
 def test_a_holder_on_zookeeper_behaves_as_the_manual_says(
     servers, server_fixture, clock, monkeypatch, machine
@@ -111,3 +120,15 @@ def test_a_holder_on_zookeeper_behaves_as_the_manual_says(
     # The backend sends the heartbeats, since a jump of the clock would time out one that is under way.
     monkeypatch.setattr("redbolt._zookeeper.session.Session._send_heartbeat", lambda session: None)
     run_programs(backends.ZooKeeper(servers), server_fixture, clock, max(PROGRAMS // 80, 20), machine)
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("server_fixture", ["valkeys"])
+def test_a_fixed_program_with_a_nested_reacquire_passes(forced_engine, servers, server_fixture, clock):
+    """A mutant hangs in that call and then raises, which must not pass for a stall of the machine."""
+    with setting_for(backends.Redis(list(servers)[:3]), server_fixture, clock) as setting:
+        holder = Holder(setting)
+        holder.create_locks("ReentrantLock", "threads", (Options(),) * 3, retakes=False, depth=2)
+        holder.reacquire(index=0, elsewhere=False)
+        holder.teardown()
+    assert setting.counts["programs"] == 1
