@@ -88,6 +88,10 @@ if 0 < _soft_limit < 1024:
 # start would ignore SIGINT too.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# Child processes inherit an ignored signal, as under nohup, but not a handler that does nothing.
+for _name in "SIGHUP", "SIGQUIT":
+    if hasattr(signal, _name) and signal.getsignal(getattr(signal, _name)) is signal.SIG_IGN:
+        signal.signal(getattr(signal, _name), lambda *_: None)
 
 
 @pytest.fixture(params=ENGINE_KINDS)
