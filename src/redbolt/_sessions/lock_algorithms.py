@@ -24,13 +24,7 @@ from redbolt._holders.blocks import (
     unhide_lease,
 )
 from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import (
-    ANY_OWNER,
-    Caller,
-    lease_of,
-    remove_lease,
-    store_lease,
-)
+from redbolt._holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
 from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
 from redbolt._holders.labels import call_site_label
 from redbolt._holders.release_errors import report_release_error
