@@ -107,7 +107,7 @@ def finish(process: subprocess.Popen[str], limit: float = 30, code: int = 0, may
         late.add_note(f"its standard error:\n{(late.stderr or b'').decode(errors='replace')}")
         raise
     if may_lose:
-        errors = re.sub(rf"(?m)^LockLost: lock '(?:{may_lose})' was lost.*\n", "", errors)
+        errors = re.sub(rf"(?m)^LockLost: lock '(?:{may_lose})' (?:was|is) lost.*\n", "", errors)
     if (process.returncode, errors) != (code, ""):
         raise failure(f"it ended with {process.returncode}:\n{output}{errors}", process.returncode, errors)
     return output
