@@ -349,7 +349,9 @@ def test_tracker_uses_the_credentials_database_and_client_name_of_the_url(
 def test_idle_tracker_does_not_keep_the_watchdog_running(
     make_tracker, valkey: LocalNode, clock, engine_kind: str
 ) -> None:
-    """The node stays silent with a reply pending. The tracker's next use restarts the probing of the node."""
+    """The node stays silent with a reply pending. The tracker's next use tries the node, and that timeout
+    restarts the probing.
+    """
     engine, tracker = make_tracker(valkey.url)
     track_key(tracker)
     with paused(valkey):
@@ -359,7 +361,8 @@ def test_idle_tracker_does_not_keep_the_watchdog_running(
         for _ in range(2):  # the second time, the tracker has no connection
             eventually(lambda: clock(10) or not watchdog_thread_ids(engine_kind))
             assert engine.idle_since_ns() is not None
-            tracker.track(KEY, 1, LONG_TIMEOUT_NS)
+            tracker.track(KEY, 1, SHORT_TIMEOUT_NS)
+            assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
             eventually(lambda: watchdog_thread_ids(engine_kind))
     eventually(lambda: engine.unavailable() == 0)
     eventually(lambda: can_track(engine, tracker, 1))
