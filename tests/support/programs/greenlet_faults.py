@@ -13,6 +13,7 @@ import time
 from contextlib import suppress
 
 import redbolt
+from redbolt._base import process
 from redbolt._base.background import BackgroundThread, ForegroundThread, shared_rlock
 from redbolt._base.pipe import Pipe
 from tests.support.clients import SLACK, eventually
@@ -48,7 +49,9 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
             worker.join()  # an error goes to standard error, which fails the test
         is_kept = lock.owned()
     redbolt.close()
-    assert (ssl.SSLContext, ssl.SSLSocket) == tls_classes
+    # eventlet swaps these classes during each connect, which is not safe in parallel real threads.
+    if process.patcher_of("socket") != "eventlet" or process.patched_by():
+        assert (ssl.SSLContext, ssl.SSLSocket) == tls_classes
     return is_kept
 
 
