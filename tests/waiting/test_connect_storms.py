@@ -21,7 +21,7 @@ from tests.support.clients import SLACK, eventually, raw
 from tests.support.deployments import command_calls
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.proxy import FaultProxy
-from tests.support.timing_checks import timing_check
+from tests.support.timing_checks import TimingFailure, timing_check
 
 THREADS = 8
 CONNECT_INTERVAL = 0.1  # seconds between two connects of a process to an unavailable node
@@ -113,6 +113,7 @@ def test_an_unreachable_node_gets_at_most_ten_connects_per_second(
             assert time.monotonic() - started < 1.5 * SLACK
 
 
+@pytest.mark.timing
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", [["native"], ["pure"], ["native", "pure"]], ids=["native", "pure", "both"])
 def test_all_locks_of_a_process_share_one_reconnect_rate_limit(valkeys: LocalNodes, kinds: list[str]) -> None:
@@ -134,7 +135,7 @@ def test_all_locks_of_a_process_share_one_reconnect_rate_limit(valkeys: LocalNod
             if 3 <= len(accepted) <= took / CONNECT_INTERVAL + 2:
                 break
         else:
-            pytest.fail(f"too many connects: {[round(at - accepted[0], 2) for at in accepted]}")
+            raise TimingFailure(f"too many connects: {[round(at - accepted[0], 2) for at in accepted]}")
         valkeys[0].start(empty=True)
 
 
