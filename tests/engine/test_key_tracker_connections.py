@@ -362,8 +362,9 @@ def test_idle_tracker_does_not_keep_the_watchdog_running(
             eventually(lambda: clock(10) or not watchdog_thread_ids(engine_kind))
             assert engine.idle_since_ns() is not None
             tracker.track(KEY, 1, SHORT_TIMEOUT_NS)
-            assert next_events(tracker) == [(TRACKING_LOST, 0, 0, 0)]
-            eventually(lambda: watchdog_thread_ids(engine_kind))
+            # The end of the silent connection may be reported too.
+            assert set(next_events(tracker)) == {(TRACKING_LOST, 0, 0, 0)}
+            eventually(lambda: has_no_events(tracker) and watchdog_thread_ids(engine_kind))
     eventually(lambda: engine.unavailable() == 0)
     eventually(lambda: can_track(engine, tracker, 1))
 
