@@ -49,8 +49,10 @@ def holds(url: str, key: str, is_blocked: bool) -> bool:
             worker.join()  # an error goes to standard error, which fails the test
         is_kept = lock.owned()
     redbolt.close()
-    # eventlet swaps these classes during each connect, which is not safe in parallel real threads.
-    if process.patcher_of("socket") != "eventlet" or process.patched_by():
+    # eventlet swaps these classes during each TLS connect, which is not safe in parallel real threads.
+    is_eventlet_with_real_threads = process.patcher_of("socket") == "eventlet" and not process.patched_by()
+    uses_ssl_module = url.startswith("rediss:") and redbolt.engine(lock).name == "pure"
+    if not (is_eventlet_with_real_threads and uses_ssl_module):
         assert (ssl.SSLContext, ssl.SSLSocket) == tls_classes
     return is_kept
 
