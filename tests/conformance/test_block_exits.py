@@ -18,7 +18,7 @@ import uvloop
 from redbolt import LockNotOwned
 from redbolt._holders.blocks import release_block
 from redbolt._operations import unconfirmed
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule
 from tests.conformance.scenario import TIMEOUT
 from tests.support.clients import eventually
 
@@ -93,7 +93,7 @@ class FramelessBlock:
         await asyncio.wait_for(self._task, TIMEOUT)
 
 
-@rule(applies_to=is_shared, callers=["tasks"])
+@block_rule(applies_to=is_shared, callers=["tasks"])
 def test_compiled_tasks_that_share_a_frame_each_release_their_own_lease(scenario):
     """On uvloop, all compiled tasks share their nearest Python frame: the one that runs the loop."""
 
@@ -110,7 +110,7 @@ def test_compiled_tasks_that_share_a_frame_each_release_their_own_lease(scenario
         assert scenario.is_free()
 
 
-@rule(applies_to=is_shared, callers=["tasks"])
+@block_rule(applies_to=is_shared, callers=["tasks"])
 def test_compiled_task_exits_its_own_block_under_another_blocks_frame(scenario):
     first, second = FramelessBlock(scenario.reused_lock), FramelessBlock(scenario.reused_lock)
 
@@ -127,7 +127,7 @@ def test_compiled_task_exits_its_own_block_under_another_blocks_frame(scenario):
     assert scenario.is_free()
 
 
-@rule("redis", is_shared, callers=["tasks"])
+@block_rule("redis", is_shared, callers=["tasks"])
 def test_destroyed_compiled_task_does_not_release_another_holders_block(scenario):
     lock = scenario.reused_lock
 
@@ -147,7 +147,7 @@ def test_destroyed_compiled_task_does_not_release_another_holders_block(scenario
     assert scenario.is_free()
 
 
-@rule(applies_to=is_shared, callers=["threads"])
+@block_rule(applies_to=is_shared, callers=["threads"])
 def test_threads_that_share_a_frame_each_release_their_own_lease(scenario):
     def shared_frame():
         step = yield
@@ -167,7 +167,7 @@ def test_threads_that_share_a_frame_each_release_their_own_lease(scenario):
             assert scenario.is_free()
 
 
-@rule("moved blocks", is_shared, callers=["threads"])
+@block_rule("moved blocks", is_shared, callers=["threads"])
 def test_exiting_another_threads_block_keeps_the_exiting_threads_lease(scenario):
     def dependency():
         with scenario.reused_lock:
@@ -182,7 +182,7 @@ def test_exiting_another_threads_block_keeps_the_exiting_threads_lease(scenario)
     assert scenario.is_free()
 
 
-@rule(callers=["threads"])
+@block_rule(callers=["threads"])
 def test_with_block_works_in_a_thread_without_python_frames(scenario):
     free = []
 
@@ -197,7 +197,7 @@ def test_with_block_works_in_a_thread_without_python_frames(scenario):
     assert free == [False, False]
 
 
-@rule(applies_to=has_no_client, callers=["tasks"])
+@block_rule(applies_to=has_no_client, callers=["tasks"])
 def test_with_block_works_in_a_task_without_python_frames(scenario):
     free = []
 
@@ -223,7 +223,7 @@ def has_plain_exclusive_block(lock_type):
     return has_blocks and not is_shared(lock_type) and lock_type.block is None
 
 
-@rule(applies_to=has_plain_exclusive_block, callers=["threads"])
+@block_rule(applies_to=has_plain_exclusive_block, callers=["threads"])
 def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_block(scenario, monkeypatch):
     lock, stack, seen = scenario.lock(scenario.name), ExitStack(), []
 
@@ -244,7 +244,7 @@ def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_
     assert scenario.is_free()
 
 
-@rule(applies_to=has_plain_exclusive_block, callers=["threads"])
+@block_rule(applies_to=has_plain_exclusive_block, callers=["threads"])
 def test_next_request_of_a_pool_thread_cannot_use_the_lock_of_an_open_block(scenario):
     lock, stack = scenario.lock(scenario.name), ExitStack()
 
@@ -294,7 +294,7 @@ def lock_for_step(scenario, step):
 
 
 @pytest.mark.parametrize("blocks", ["plain", "looked at", "ended in another context"])
-@rule("flat memory", callers=["threads"])
+@block_rule("flat memory", callers=["threads"])
 def test_a_thread_that_locks_hand_over_hand_keeps_no_ended_blocks(scenario, blocks):
     counts, before = [], ExitStack()
     for step in range(MAX_STEPS):
@@ -314,7 +314,7 @@ def test_a_thread_that_locks_hand_over_hand_keeps_no_ended_blocks(scenario, bloc
     assert counts[-1] - counts[0] < MAX_GROWTH
 
 
-@rule("flat memory", has_no_client, callers=["tasks"])
+@block_rule("flat memory", has_no_client, callers=["tasks"])
 def test_a_task_that_locks_hand_over_hand_keeps_no_ended_blocks(scenario):
     async def walk():
         counts, before = [], AsyncExitStack()

@@ -9,7 +9,7 @@ from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
 from redbolt._holders import idle_blocks
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule, rule
 from tests.conformance.entry_styles import EXIT_STACK
 from tests.conformance.scenario import Hold, wait_for_entry
 from tests.support.clients import eventually
@@ -100,7 +100,7 @@ def test_each_block_of_a_shared_lock_releases_its_own_lease(scenario):
             assert scenario.is_free()
 
 
-@rule("moved blocks", lambda lock_type: lock_type.holders != 1)
+@block_rule("moved blocks", lambda lock_type: lock_type.holders != 1)
 def test_blocks_are_not_confused_when_a_frame_address_is_reused(scenario):
     for slots in range(24):
         style = EXIT_STACK.with_larger_frames(slots)

@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule
 from tests.support.clients import eventually
 
 pytestmark = pytest.mark.usefixtures("manual_gc")
@@ -30,7 +30,7 @@ def destroy_a_task_inside(manager):
     assert task() is None
 
 
-@rule(
+@block_rule(
     applies_to=lambda lock_type: lock_type.holders == 1,
     features={"fence"},
     lacks={"extend"},

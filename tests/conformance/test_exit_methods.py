@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from redbolt._holders.with_statements import WatchedExit
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule
 from tests.conformance.test_block_exits import NO_ERROR, context_manager, has_no_client
 
 
@@ -19,7 +19,7 @@ def _use_engines_exit_binding(scenario, engine_kind, monkeypatch):
         monkeypatch.setattr(WatchedExit, "__get__", WatchedExit._bind)
 
 
-@rule(callers=["threads"])
+@block_rule(callers=["threads"])
 def test_discarding_a_bound_exit_method_does_not_release_the_lock(scenario):
     block = context_manager(scenario, scenario.name)
     with ExitStack() as on_error:
@@ -33,7 +33,7 @@ def test_discarding_a_bound_exit_method_does_not_release_the_lock(scenario):
     assert scenario.is_free()
 
 
-@rule(applies_to=has_no_client, callers=["tasks"])
+@block_rule(applies_to=has_no_client, callers=["tasks"])
 def test_discarded_aexit_method_does_not_release_the_lock_when_its_task_ends(scenario):
     block = context_manager(scenario, scenario.name)
 
@@ -56,7 +56,7 @@ def patches_of(block, name):
     yield mock.patch.object(owner, name, autospec=True), (block, *NO_ERROR)
 
 
-@rule(callers=["threads"])
+@block_rule(callers=["threads"])
 def test_exit_can_be_mocked(scenario):
     block = context_manager(scenario, scenario.name)
     for patch, arguments in patches_of(block, "__exit__"):
@@ -65,7 +65,7 @@ def test_exit_can_be_mocked(scenario):
         mocked.assert_called_once_with(*arguments)
 
 
-@rule(callers=["tasks"])
+@block_rule(callers=["tasks"])
 @pytest.mark.heavy
 def test_aexit_can_be_mocked(scenario):
     block = context_manager(scenario, scenario.name)

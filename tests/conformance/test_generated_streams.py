@@ -15,7 +15,7 @@ import redbolt.asyncio
 from redbolt import LockLost
 from redbolt._base.clock import now_ns
 from redbolt._holders import idle_blocks
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import wake_sql_renewal
 from tests.conformance.test_features import members
@@ -314,12 +314,12 @@ class Stream:
         self.caplog.clear()
 
 
-@rule(applies_to=is_exclusive, callers=["tasks"])
+@block_rule(applies_to=is_exclusive, callers=["tasks"])
 def test_stream_excludes_others_while_it_advances_and_frees_its_lock_at_its_end(scenario, clock, caplog):
     run_each(scenario, lambda chance: Stream(scenario, clock, caplog, chance).run())
 
 
-@rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
+@block_rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
 def test_provider_that_yields_once_keeps_its_lock_however_its_first_task_ends(scenario, clock, caplog):
     async def program(chance):
         stream = Stream(scenario, clock, caplog, chance)
@@ -352,7 +352,7 @@ def test_provider_that_yields_once_keeps_its_lock_however_its_first_task_ends(sc
     run_each(scenario, program, PROGRAMS // 3)
 
 
-@rule(applies_to=is_exclusive, callers=["tasks"])
+@block_rule(applies_to=is_exclusive, callers=["tasks"])
 def test_consumers_that_share_a_generator_of_locks_are_never_inside_together(scenario):
     async def take(lock):
         return await lock.acquire(blocking=False)

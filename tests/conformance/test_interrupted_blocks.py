@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 import redbolt
-from tests.conformance.cases import rule
+from tests.conformance.cases import block_rule
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually
 
@@ -22,7 +22,7 @@ def is_renewed_type(lock_type):
 
 
 @pytest.mark.slow
-@rule(applies_to=is_renewed_type, callers=["threads"])
+@block_rule(applies_to=is_renewed_type, callers=["threads"])
 @pytest.mark.heavy
 def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, request):
     """The lock object and its thread both stay alive, so nothing else would end the renewal."""
@@ -51,7 +51,7 @@ def is_outside_backends(point):
     return not any(f"/{folder}/" in point[0].co_filename for folder in ("_pure", "_sql", "_zookeeper"))
 
 
-@rule(applies_to=is_renewed_type, callers=["tasks"])
+@block_rule(applies_to=is_renewed_type, callers=["tasks"])
 @pytest.mark.heavy
 def test_lock_is_released_at_task_end_after_an_interrupt_at_the_start_of_aexit(scenario):
     async def block():
@@ -68,7 +68,7 @@ def test_lock_is_released_at_task_end_after_an_interrupt_at_the_start_of_aexit(s
     eventually(scenario.is_free)
 
 
-@rule(applies_to=is_renewed_type, callers=["tasks"])
+@block_rule(applies_to=is_renewed_type, callers=["tasks"])
 def test_anyio_cancellation_reports_one_release_per_acquire(scenario):
     """An anyio cancel scope cancels every later await, including the release."""
     seen = Counter()

@@ -36,7 +36,7 @@ def test_whole(engine_kind, number): pass
 def test_timed(): pass
 @engines
 @numbers
-@pytest.mark.parametrize("release", "ab")
+@pytest.mark.parametrize("release", "abc")
 @pytest.mark.slow
 @pytest.mark.gate
 def test_gated(engine_kind, number, release): pass
@@ -253,7 +253,7 @@ def test_the_tiers_run_each_case_once(tmp_path):
     assert {"pure" in case for case in quick + gate if case.startswith("sampled")} == {True, False}
     assert {"costly[native]", "costly[pure]"} <= set(gate)
     assert sorted(re.sub(r"-\d", "", case) for case in gate if case.startswith("gated")) == [
-        f"gated[{release}-{engine}]" for release in "ab" for engine in ("native", "pure")
+        f"gated[{release}-{engine}]" for release in "ac" for engine in ("native", "pure")
     ]
 
 
@@ -271,6 +271,17 @@ def test_ci_runs_each_input_of_a_fast_test_but_samples_the_engines(tmp_path):
 
     assert inputs(ran) == inputs(name for name in everything if not name.startswith("slow"))
     assert sum(name.startswith("table") for name in ran) <= 10
+
+
+@pytest.mark.gate
+def test_equal_tuples_of_unhashable_items_count_as_one_input(tmp_path):
+    source = """
+items = [[], [], []]
+rows = [(engine, (item,)) for item in items for engine in ("native", "pure")]
+@pytest.mark.parametrize("engine_kind, row", rows)
+def test_it(engine_kind, row): pass
+"""
+    assert len(cases("PASSED", run(tmp_path, source, "--quick", "--gate"))) <= 4
 
 
 def test_a_pairwise_run_has_each_pair_of_values(tmp_path):
