@@ -20,3 +20,9 @@ CLIENTS: dict[str, Any] = {
 def client_class(request: pytest.FixtureRequest) -> Any:
     """The sync and the asyncio client class of each library."""
     return CLIENTS[request.param]
+
+
+@pytest.fixture
+def patient_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a lookup hear every sentinel that answers, however slow the machine is."""
+    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 30)

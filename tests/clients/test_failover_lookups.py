@@ -4,6 +4,7 @@ import asyncio
 import logging
 import socket
 import time
+from contextlib import suppress
 from itertools import chain, repeat
 
 import pytest
@@ -169,12 +170,16 @@ def test_outdated_sentinel_does_not_lead_back_to_the_old_primary(service, clock,
 
 
 @pytest.mark.parametrize("flags", ["master", "s_down,o_down,master"])
-def test_first_lookup_prefers_the_higher_epoch_even_if_its_primary_is_down(service, flags):
-    good, outdated, _ = service.sentinels
+@pytest.mark.parametrize("late", ["good", "outdated"])
+@pytest.mark.usefixtures("patient_lookups")
+def test_first_lookup_prefers_the_higher_epoch_even_if_its_primary_is_down(service, monkeypatch, flags, late):
+    # A listener would correct a wrong lookup.
+    monkeypatch.setattr("redbolt._engine.sentinel_failover.start_listeners", lambda primary: None)
+    outdated, good, _ = service.sentinels
     good.name_primary(service.new, 2)
     good.flags = flags
-    outdated.delay = 0.05
-    eventually(service.lock(good, outdated).locked)
+    (good if late == "good" else outdated).delay = 0.05
+    assert service.lock(good, outdated).locked()
 
 
 def test_outdated_sentinel_that_answers_first_does_not_lead_back_after_a_pause(service, clock):
@@ -236,6 +241,9 @@ def test_old_answer_hides_neither_an_outage_nor_a_later_failover(service, clock)
     sentinel.name_primary(service.new, 2)
     sentinel.errors = {}
     clock(2)  # ends the pause between attempts to connect
+    with suppress(redbolt.NodesUnavailable):  # the failure began another lookup, which may still be failing
+        assert lock.locked()
+    clock(2)
     assert lock.locked()
 
 
