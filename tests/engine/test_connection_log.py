@@ -232,3 +232,35 @@ else:
 def test_threads_of_a_forked_child_set_up_one_engine(valkey: LocalNode, engine_kind: str) -> None:
     """A second one would keep its connections and renewals after `redbolt.close`."""
     assert run(PROGRAM + FORK_WITH_THREADS, valkey, engine_kind)
+
+
+FORK_WITH_OVERTAKING_THREAD = """
+import redis
+from concurrent.futures import ThreadPoolExecutor
+from tests.support.clients import eventually
+
+def handshake_after_another_thread(*args):
+    redbolt.Node.handshake = handshake
+    with ThreadPoolExecutor(1) as pool:
+        answers.append(pool.submit(lock.locked).result(30))
+    return handshake(*args)
+
+if os.fork():
+    os.wait()
+else:
+    server = redis.Redis.from_url(sys.argv[1])
+    inherited = {each["id"] for each in server.client_list()}
+    answers, handshake = [], redbolt.Node.handshake
+    redbolt.Node.handshake = handshake_after_another_thread  # the set-up calls it
+    answers.append(lock.locked())
+    assert answers == [False, False]
+    redbolt.close()
+    eventually(lambda: inherited >= {each["id"] for each in server.client_list()})
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_thread_that_is_overtaken_in_the_set_up_after_a_fork_leaves_no_connection(valkey: LocalNode) -> None:
+    """The pure engine has no such set-up: a fork hook resets it."""
+    assert run(PROGRAM + FORK_WITH_OVERTAKING_THREAD, valkey, "native")
