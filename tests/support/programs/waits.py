@@ -16,6 +16,7 @@ import redbolt
 from redbolt import Lock
 from redbolt._base import clock as _clock
 from redbolt._waiting import server_queue
+from redbolt._waiting.key_watch import KeyWatch
 from redbolt._waiting.queue import Queue
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
@@ -208,7 +209,18 @@ def many_waiters(
     for worker in workers:
         worker.start()
     eventually(lambda: len(outcomes[True]) == timed_waiters, 20, "the waiters with a timeout have left")
+    # A join of the server's queue is valid for a minute, so none may be in flight when the clock jumps.
+    eventually(
+        lambda: all(lock.waiting.reason != "not waited yet" for lock in locks[timed_waiters:]),
+        20,
+        "the other waiters listen for notifications",
+    )
     Queue.claim_key_check = lambda *arguments: False  # else a clock jump makes all waiters check their keys
+    # A jump also makes the unanswered TTL queries overdue, and starts a health check that a slow machine
+    # fails. Each waiter concerned would make an attempt, whose connection stays open for another minute. So
+    # until the test has counted, the queries go on, but only a change of the key (0) leads to an attempt.
+    earliest_free_ns = KeyWatch.earliest_free_ns
+    KeyWatch.earliest_free_ns = lambda watch: 0 if earliest_free_ns(watch) == 0 else _clock.NEVER
     # Connections that were idle for a minute are closed. Some may still be in use at the first jump.
     for seconds in (62, 124):
         _clock.set_offset_ns(seconds * 10**9)
@@ -217,6 +229,7 @@ def many_waiters(
             break
     report(any(outcomes[True]), len(outcomes[False]))
     input()
+    KeyWatch.earliest_free_ns = earliest_free_ns
     for worker in workers:
         worker.join()
     locks.clear()
