@@ -1,15 +1,22 @@
 """Which server is the primary of a Sentinel service, as far as this process knows.
 
 Events can be missed, and a sentinel can be silent or out of date. So the sentinels are asked again and again,
-and an event only brings the next question forward:
+by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only brings the next question forward.
 
-1. A process has one state for each primary. Every engine and database reads its address from it.
-2. Each sentinel has a listener. It asks after each event, and otherwise once a second.
-3. Listeners and lookups report their answers to the state, however late. An answer never replaces a newer
-   one.
-4. The highest epoch among the answers of the last five seconds wins, and a tie keeps the address. Answers
-   expire because rebuilt sentinels start again at epoch 0.
+1. A process has one state for each service and set of sentinel options. Its engines read their address there.
+2. An answer is an epoch and an address. A failover's leader that lists the old address with the new epoch
+   counts with the epoch before. A sentinel with fewer peers than ``min_other_sentinels`` gives no answer.
+3. Answers are reported to the state, however late. The highest epoch among those of the last five seconds
+   wins. They expire because rebuilt sentinels start again at epoch 0.
+4. A tie keeps the address.
 5. When the address changes, the state tells the engines, and logs it.
+6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
+   one. It waits for all while the winning epoch is below the highest one since the last lookup.
+7. For half a second after a lookup, or after a change to that highest epoch, a lookup does not ask.
+8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
+9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
+   each event and once a second, for the address alone. If that is the same, it repeats its answer.
+10. Otherwise a listener ignores events, and asks twice a second. Behind a single address, it reconnects.
 """
 
 from __future__ import annotations
@@ -35,24 +42,49 @@ class Answer(NamedTuple):
 
 
 class PrimaryState:
-    """The recent answers of one primary's sentinels."""
+    """The recent answers of one primary's sentinels. Only its methods change it, under its mutex."""
 
     def __init__(self, label: str) -> None:
         self.current: Answer | None = None
         self.asked_ns = 0  # when the newest answer was asked for
-        self.settled_ns = 0  # when a lookup last succeeded, or the address changed
-        self.top_epoch = 0  # the highest since that lookup, even if its answers have expired
+        self.settled_ns = 0  # when the half second of rule 7 began
         self.on_found: Callable[[], object] = lambda: None
-        self.on_moved: Callable[[], object] = lambda: None
-        self.has_warned = False  # of a missing permission
-        self.mutex = real_lock()
+        self._on_moved: Callable[[], object] = lambda: None
+        self._top_epoch = 0  # the highest since the last lookup, even if its answers have expired
+        self._warnings: set[str] = set()
+        self._mutex = real_lock()
         self._label = label
         self._answers: dict[Answer, int] = {}  # when each was last asked for
 
+    def after_fork(self) -> None:
+        self._mutex = real_lock()
+
+    def watch(self, on_found: Callable[[], object], on_moved: Callable[[], object]) -> None:
+        """Set the functions to call after each lookup with an answer, and after each change of address."""
+        with self._mutex:
+            self.on_found, self._on_moved = on_found, on_moved
+
+    def claim_warning(self, topic: str) -> bool:
+        """Return whether the caller is the first to warn of this topic."""
+        with self._mutex:
+            is_first = topic not in self._warnings
+            self._warnings.add(topic)
+        return is_first
+
+    def has_top_epoch(self) -> bool:
+        """Return whether there is a winner, and no higher epoch was heard since the last lookup."""
+        return self.current is not None and self.current.epoch >= self._top_epoch
+
+    def settle(self) -> None:
+        """Record that a lookup has succeeded."""
+        with self._mutex:
+            if self.current is not None:
+                self.settled_ns, self._top_epoch = now_ns(), self.current.epoch
+
     def report(self, answer: Answer, asked_ns: int) -> bool:
         """Record an answer. Return whether it names the winning address."""
-        with self.mutex:
-            self.asked_ns, self.top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self.top_epoch)
+        with self._mutex:
+            self.asked_ns, self._top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self._top_epoch)
             self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
             cutoff_ns = self.asked_ns - ANSWER_TTL_NS
             self._answers = {each: at_ns for each, at_ns in self._answers.items() if at_ns > cutoff_ns}
@@ -60,9 +92,9 @@ class PrimaryState:
             old = (self.current or answer).address
             self.current = winner = max(self._answers, key=lambda each: (each.epoch, each.address == old))
             if winner.address != old:  # after a pause, an outdated sentinel may merely have answered first
-                self.settled_ns = now_ns() if winner.epoch >= self.top_epoch else 0
+                self.settled_ns = now_ns() if self.has_top_epoch() else 0
 
         if winner.address != old:
-            self.on_moved()
+            self._on_moved()
             log_new_primary(self._label, [old], [winner.address])
         return answer.address == winner.address

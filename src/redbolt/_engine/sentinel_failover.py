@@ -17,8 +17,7 @@ def watch_failovers(nodes: tuple[Node, ...]) -> None:
     """Listen to these nodes' sentinels as soon as they have named a primary. This call sends nothing."""
     for node in nodes:
         if isinstance(primary := node.discovery, SentinelPrimary):
-            primary.state.on_found = partial(_listen, primary)
-            primary.state.on_moved = partial(_move_engines, primary)
+            primary.state.watch(partial(_listen, primary), partial(_move_engines, primary))
 
 
 def _engines_of(primary: SentinelPrimary) -> list[Engine]:
