@@ -60,8 +60,10 @@ class _Listener:
         """Report the sentinel's answer to the state. Return whether it names the winning address."""
         asked_ns, state = now_ns(), self._primary.state
         answer, self._answer, current = self._answer, None, state.current
-        if not (answer and current and answer.address == current.address == self._poll()):
-            answer, _ = self._primary.query(self._queries, self._may_get_address)
+        still_wins = answer and current and answer.address == current.address
+        polled = self._poll() if still_wins else None
+        if answer is None or polled != answer.address:
+            answer = self._primary.query(self._queries, self._may_get_address).answer
         if state.report(answer, asked_ns):
             self._answer = answer
         elif len(self._primary.sentinels) == 1:  # the address may also lead to an up-to-date sentinel
