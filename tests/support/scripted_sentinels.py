@@ -31,6 +31,7 @@ class ScriptedSentinel(ScriptedNode):
         forward_to: a function that chooses the sentinel of each new connection, as a load balancer does.
         errors: the error that a subcommand of SENTINEL, or a subscription to a channel, gets.
         failover_state: the stage of the failover that this sentinel leads, if any.
+        run_id: the run ID that it reports, or None for one that differs with the primary's port.
         ignored: the names of the commands that get no reply.
         delay: seconds that each reply takes.
         may_reply: while this event is clear, replies are held back.
@@ -40,6 +41,7 @@ class ScriptedSentinel(ScriptedNode):
 
     def __init__(self, service: str, primary: HasAddress) -> None:
         self.service, self.flags, self.failover_state = service, "master", ""
+        self.run_id: str | None = None
         self.name_primary(primary, epoch=1)
         self.forward_to: Callable[[], ScriptedSentinel] = lambda: self
         self.errors: dict[str, str] = {}
@@ -126,20 +128,23 @@ class ScriptedSentinel(ScriptedNode):
         if question == GET_ADDRESS:
             return reply([host, port])
         fields = {"name": self.service, "ip": host, "port": port, "flags": self.flags, "config-epoch": epoch}
+        fields["runid"] = port if self.run_id is None else self.run_id
         if self.failover_state:
             fields["failover-state"] = self.failover_state
         return reply([[*chain(*fields.items()), "num-other-sentinels", "2"]])
 
 
 class Service:
-    """Three scripted sentinels, which name the server `old` at first.
+    """Three scripted sentinels, in the order in which a lock lists them. They name the server `old` at first.
 
     Only `new` has the key "name", so ``locked()`` is true once a lock has moved there.
     """
 
     def __init__(self, servers: LocalNodes, make: Callable[..., Any], stack: ExitStack) -> None:
         self.name, self.old, self.new, self._make = uuid4().hex, servers[0], servers[1], make
-        self.sentinels = [stack.enter_context(ScriptedSentinel(self.name, self.old)) for _ in range(3)]
+        self.spare = servers[2]
+        sentinels = [stack.enter_context(ScriptedSentinel(self.name, self.old)) for _ in range(3)]
+        self.sentinels = sorted(sentinels, key=lambda each: each.port)
         for database in 0, 1:
             raw(f"{self.new.url}/{database}", "SET", "name", "other")
 

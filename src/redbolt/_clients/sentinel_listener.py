@@ -18,8 +18,8 @@ from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
 from redbolt._base.log import ErrorGuard
 from redbolt._clients.host_lists import Address
-from redbolt._clients.sentinel import SentinelPrimary, read_address
-from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Answer
+from redbolt._clients.sentinel import Reply, SentinelPrimary, read_address
+from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Source
 
 __all__ = ["start_listeners", "stop_listeners"]
 
@@ -36,10 +36,10 @@ class _Listener:
 
     def __init__(self, primary: SentinelPrimary, sentinel: Address) -> None:
         self.thread = BackgroundThread(self._run, "redbolt-sentinel")
-        self._primary = primary
+        self._primary, self._position = primary, primary.sentinels.index(sentinel)
         self._queries = primary.connection(sentinel, max_timeout=ANSWER_TTL_NS / 1e9)
         self._events = primary.connection(sentinel, max_timeout=_POLL_INTERVAL)
-        self._answer: Answer | None = None  # the last one, if it named the winning address
+        self._reply: Reply | None = None  # the last one, if it named the winning address
         self._may_get_address = True
         self._heard_ns: int | None = None  # the last sign of life of the subscription, if there is one
         self._is_stopped = False
@@ -59,16 +59,16 @@ class _Listener:
     def _ask(self) -> bool:
         """Report the sentinel's answer to the state. Return whether it names the winning address."""
         asked_ns, state = now_ns(), self._primary.state
-        answer, self._answer, current = self._answer, None, state.current
-        still_wins = answer and current and answer.address == current.address
+        reply, self._reply, current = self._reply, None, state.current
+        still_wins = reply and current and reply.answer.address == current.address
         polled = self._poll() if still_wins else None
-        if answer is None or polled != answer.address:
-            answer = self._primary.query(self._queries, self._may_get_address).answer
-        if state.report(answer, asked_ns):
-            self._answer = answer
+        if reply is None or polled != reply.answer.address:
+            reply = self._primary.query(self._queries, self._may_get_address)
+        if state.report(reply.answer, Source(not reply.has_contact, self._position), asked_ns):
+            self._reply = reply
         elif len(self._primary.sentinels) == 1:  # the address may also lead to an up-to-date sentinel
             self._queries.disconnect()
-        return self._answer is not None
+        return self._reply is not None
 
     def _poll(self) -> Address | None:
         """Ask for the address alone, since the reply that has the epoch describes every service."""

@@ -8,11 +8,13 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
    counts with the epoch before. A sentinel with fewer peers than ``min_other_sentinels`` gives no answer.
 3. Answers are reported to the state, however late. The highest epoch among those of the last five seconds
    wins. They expire because rebuilt sentinels start again at epoch 0.
-4. A tie keeps the address.
+4. In a tie, a running process keeps its address, since moving could only lose its leases. New processes must
+   choose alike, whatever they hear first: a primary that a sentinel reaches wins, and then the first
+   sentinel. A process is running once a lookup has returned such a primary, while some answer still names it.
 5. When the address changes, the state tells the engines, and logs it.
 6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
    one. It waits for all while the winning epoch is below the highest one since the last lookup.
-7. For half a second after a lookup, or after a change to that highest epoch, a lookup does not ask.
+7. For half a second after a lookup, or a running process's change to that epoch, a lookup does not ask.
 8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
 9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
    each event and once a second, for the address alone. If that is the same, it repeats its answer.
@@ -29,7 +31,7 @@ from redbolt._base.clock import now_ns
 from redbolt._clients.discovery import log_new_primary
 from redbolt._clients.host_lists import Address
 
-__all__ = ["ANSWER_TTL_NS", "Answer", "PrimaryState"]
+__all__ = ["ANSWER_TTL_NS", "Answer", "PrimaryState", "Source"]
 
 ANSWER_TTL_NS: Final = 5_000_000_000
 
@@ -39,6 +41,13 @@ class Answer(NamedTuple):
 
     epoch: int
     address: Address
+
+
+class Source(NamedTuple):
+    """Who gave an answer. The smallest source is preferred."""
+
+    has_no_contact: bool  # with the primary that it names
+    position: int  # in the sorted list of sentinels
 
 
 class PrimaryState:
@@ -55,6 +64,8 @@ class PrimaryState:
         self._mutex = real_lock()
         self._label = label
         self._answers: dict[Answer, int] = {}  # when each was last asked for
+        self._sources: dict[Answer, Source] = {}  # the best one of each
+        self._kept: Answer | None = None  # the answer that a running process uses
 
     def after_fork(self) -> None:
         self._mutex = real_lock()
@@ -81,20 +92,42 @@ class PrimaryState:
             if self.current is not None:
                 self.settled_ns, self._top_epoch = now_ns(), self.current.epoch
 
-    def report(self, answer: Answer, asked_ns: int) -> bool:
+    def use(self) -> Address:
+        """Return the winning address. If a sentinel reaches it, the process is running from now on."""
+        with self._mutex:
+            assert self.current is not None
+            if not self._sources[self.current].has_no_contact:
+                self._kept = self.current
+            return self.current.address
+
+    def report(self, answer: Answer, source: Source, asked_ns: int) -> bool:
         """Record an answer. Return whether it names the winning address."""
         with self._mutex:
             self.asked_ns, self._top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self._top_epoch)
             self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
+            self._sources[answer] = min(source, self._sources.get(answer, source))
             cutoff_ns = self.asked_ns - ANSWER_TTL_NS
             self._answers = {each: at_ns for each, at_ns in self._answers.items() if at_ns > cutoff_ns}
+            self._sources = {each: self._sources[each] for each in self._answers}
 
-            old = (self.current or answer).address
-            self.current = winner = max(self._answers, key=lambda each: (each.epoch, each.address == old))
-            if winner.address != old:  # after a pause, an outdated sentinel may merely have answered first
-                self.settled_ns = now_ns() if self.has_top_epoch() else 0
+            old, kept = (self.current or answer).address, self._kept_address()
+            self.current = winner = min(
+                self._answers, key=lambda each: (-each.epoch, each.address != kept, self._sources[each])
+            )
+            if kept:
+                self._kept = winner
+            if winner.address != old:  # at a start or after a pause, a sentinel may merely have been first
+                self.settled_ns = now_ns() if kept and self.has_top_epoch() else 0
 
         if winner.address != old:
             self._on_moved()
             log_new_primary(self._label, [old], [winner.address])
         return answer.address == winner.address
+
+    def _kept_address(self) -> Address | None:
+        """Return the address of a running process. One that has slept through its epoch is new again."""
+        if kept := self._kept:
+            for epoch, address in self._answers:
+                if address == kept.address and epoch <= kept.epoch:
+                    return address
+        return None
