@@ -201,3 +201,16 @@ def test_each_failover_is_logged_once_with_both_addresses(service, caplog, datab
         )
         assert lines() == expected
     assert all(message.startswith(service.name) for message in caplog.messages)
+
+
+@pytest.mark.parametrize("is_only_address", [False, True])
+def test_sentinel_that_lacks_the_service_keeps_its_connection_unless_it_is_alone(service, clock, is_only_address):
+    sentinel = service.sentinels[0]
+    service.lock_on_old(*[sentinel] * is_only_address)
+    sentinel.wait_until_heard()
+    connections = len(sentinel.peers)
+
+    sentinel.service = "another"
+    for _ in range(2):
+        sentinel.wait_until_heard(lambda: (sentinel.announce(), clock(0.1)))
+    assert (len(sentinel.peers) > connections) == is_only_address

@@ -105,7 +105,7 @@ class ScriptedSentinel(ScriptedNode):
         if name == "SUBSCRIBE":
             data = b"".join(self._subscribe(peer, channel) for channel in arguments)
         elif name == "SENTINEL":
-            data = self._describe(arguments[0])
+            data = self._describe(*arguments)
             self.questions.append(arguments[0])
         else:
             data = reply(["pong", ""]) if name == "PING" else OK
@@ -121,12 +121,12 @@ class ScriptedSentinel(ScriptedNode):
         self.subscribers.setdefault(peer, []).append(channel)
         return reply(["subscribe", channel, len(self.subscribers[peer])])
 
-    def _describe(self, question: str) -> bytes:
+    def _describe(self, question: str, service: str = "") -> bytes:
         host, port, epoch = self._view
         if text := self.errors.get(question):
             return error(text)
         if question == GET_ADDRESS:
-            return reply([host, port])
+            return reply([host, port] if service == self.service else None)
         fields = {"name": self.service, "ip": host, "port": port, "flags": self.flags, "config-epoch": epoch}
         fields["runid"] = port if self.run_id is None else self.run_id
         if self.failover_state:

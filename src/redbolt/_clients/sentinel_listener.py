@@ -52,6 +52,8 @@ class _Listener:
                 if self._ask() and not self._is_stopped:
                     self._wait_for_event()
                     continue
+            if self._reply is None and len(self._primary.sentinels) == 1:
+                self._queries.disconnect()  # the address may also lead to an up-to-date sentinel
             sleep_until(retry_ns, unless=lambda: self._is_stopped)
         self._queries.disconnect()
         self._events.disconnect()
@@ -66,8 +68,6 @@ class _Listener:
             reply = self._primary.query(self._queries, self._may_get_address)
         if state.report(reply.answer, Source(not reply.has_contact, self._position), asked_ns):
             self._reply = reply
-        elif len(self._primary.sentinels) == 1:  # the address may also lead to an up-to-date sentinel
-            self._queries.disconnect()
         return self._reply is not None
 
     def _poll(self) -> Address | None:
