@@ -8,13 +8,14 @@ from contextlib import suppress
 from itertools import chain, repeat
 
 import pytest
+import redis
 
 import redbolt
 import redbolt.asyncio
 from redbolt._pure import resolve
 from redbolt.node import Node
 from tests.support.clients import eventually, raw
-from tests.support.scripted_sentinels import GET_ADDRESS, scripted_service  # noqa: F401
+from tests.support.scripted_sentinels import GET_ADDRESS, ScriptedSentinel, scripted_service  # noqa: F401
 
 FAILURES = dict.fromkeys(["MASTERS", GET_ADDRESS], "ERR try again")
 
@@ -303,3 +304,24 @@ def test_a_slow_lookup_yields_only_to_a_later_one_that_succeeds(monkeypatch, lat
     resolver._look_up(earlier)
 
     assert resolver.addresses(lambda: True).addresses == [(socket.AF_INET, expected)]
+
+
+def test_discovery_service_without_epochs_is_followed(service, clock):
+    sentinel = service.sentinels[0]
+    sentinel.omitted = {"config-epoch", "runid"}
+    lock = service.lock_on_old(sentinel)
+    sentinel.fail_over(service.new)
+    eventually(lambda: clock(1) or lock.locked())
+
+
+@pytest.mark.parametrize("option", ["cache_config", "single_connection_client"])
+def test_options_of_the_sentinels_clients_do_not_reach_our_connections(valkey, engine_kind, option):
+    options = {"socket_timeout": 30, "protocol": 2, "single_connection_client": True}
+    if option == "cache_config":
+        options = {"protocol": 3, "cache_config": pytest.importorskip("redis.cache").CacheConfig()}
+    with ScriptedSentinel("main", valkey) as sentinel:
+        manager = redis.Sentinel([(sentinel.host, sentinel.port)], sentinel_kwargs=options)
+        with redbolt.Lock(manager.master_for("main"), "name", engine=engine_kind, node_timeout=30):
+            assert raw(valkey, "EXISTS", "name")
+        manager.sentinels[0].close()
+        redbolt.close()

@@ -32,6 +32,7 @@ class ScriptedSentinel(ScriptedNode):
         errors: the error that a subcommand of SENTINEL, or a subscription to a channel, gets.
         failover_state: the stage of the failover that this sentinel leads, if any.
         run_id: the run ID that it reports, or None for one that differs with the primary's port.
+        omitted: the fields that it leaves out when it describes the service.
         ignored: the names of the commands that get no reply.
         delay: seconds that each reply takes.
         may_reply: while this event is clear, replies are held back.
@@ -45,6 +46,7 @@ class ScriptedSentinel(ScriptedNode):
         self.name_primary(primary, epoch=1)
         self.forward_to: Callable[[], ScriptedSentinel] = lambda: self
         self.errors: dict[str, str] = {}
+        self.omitted: set[str] = set()
         self.ignored: set[str] = set()
         self.delay = 0.0
         self.may_reply = threading.Event()
@@ -131,7 +133,8 @@ class ScriptedSentinel(ScriptedNode):
         fields["runid"] = port if self.run_id is None else self.run_id
         if self.failover_state:
             fields["failover-state"] = self.failover_state
-        return reply([[*chain(*fields.items()), "num-other-sentinels", "2"]])
+        listed = [field for field in fields.items() if field[0] not in self.omitted]
+        return reply([[*chain(*listed), "num-other-sentinels", "2"]])
 
 
 class Service:
