@@ -29,6 +29,7 @@ PRIMARY = SentinelPrimary("main", SENTINELS)
         "redis+sentinel://a,b,c:7/main",
         "redis-sentinel://a,b,c:7/0?sentinelMasterId=main",
         "valkey+sentinel://a,b,c:7?service_name=main",
+        "sentinel://a, b,  c:7/main",
     ],
 )
 def test_sentinel_url_spellings_give_the_same_node(url: str) -> None:

@@ -75,3 +75,22 @@ def test_user_with_minimal_permissions_follows_a_failover_and_is_warned_once(eng
         raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", *permissions)
         follow_a_failover(group, f"{group.url}?sentinel_username=ann&sentinel_password=secret", engine_kind)
     assert caplog.text.count("+sentinel|get-master-addr-by-name and &+promoted-slave") == 1
+
+
+@pytest.mark.parametrize(
+    ("denied", "missing"),
+    [
+        (["-subscribe"], "+subscribe"),
+        (["resetchannels", "&+promoted-slave"], "&+switch-master"),
+        (["-sentinel|get-master-addr-by-name"], "+sentinel|get-master-addr-by-name"),
+        (["-@all", "+sentinel|masters"], "+sentinel|get-master-addr-by-name and +subscribe"),
+    ],
+)
+def test_warning_names_the_permissions_that_are_missing(engine_kind, caplog, denied, missing):
+    with LocalSentinels(1, 0, down_after=30) as group:
+        raw(group.sentinels[0], "ACL", "SETUSER", "ann", "on", ">secret", "+@all", "&*", *denied)
+        url = f"{group.url}?sentinel_username=ann&sentinel_password=secret"
+        assert not redbolt.Lock(url, "name", engine=engine_kind, node_timeout=30).locked()
+        [warning] = eventually(lambda: caplog.messages)
+        redbolt.close()
+    assert warning.endswith(f"grant the ACL user {missing}")

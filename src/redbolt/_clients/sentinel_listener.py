@@ -5,6 +5,7 @@ The old primary may keep accepting writes: after a manual failover, it is demote
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Container
 from contextlib import suppress
@@ -17,6 +18,7 @@ from redbolt._base.background import BackgroundThread, call_in_foreground
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
 from redbolt._base.log import ErrorGuard
+from redbolt._clients.discovery import log_in_background
 from redbolt._clients.host_lists import Address
 from redbolt._clients.sentinel import Reply, SentinelPrimary, read_address
 from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Source
@@ -28,6 +30,11 @@ _CHANNELS: Final = ("+switch-master", "+promoted-slave")
 _POLL_INTERVAL: Final = 1.0
 _PING_INTERVAL_NS: Final = 5_000_000_000  # so that no firewall drops an idle subscription
 _RETRY_INTERVAL_NS: Final = 500_000_000  # from the start of a failed attempt, so no pause follows a timeout
+_GET_ADDRESS: Final = "+sentinel|get-master-addr-by-name"
+_MISSING_PERMISSIONS: Final = (
+    "%s: a failover may be noticed late, and until then two clients can hold the same lock. On the sentinels,"
+    " grant the ACL user %s"
+)
 _FAULTS: Final = (RedisError, OSError, ValueError, LookupError)
 
 
@@ -40,7 +47,7 @@ class _Listener:
         self._queries = primary.connection(sentinel, max_timeout=ANSWER_TTL_NS / 1e9)
         self._events = primary.connection(sentinel, max_timeout=_POLL_INTERVAL)
         self._reply: Reply | None = None  # the last one, if it named the winning address
-        self._may_get_address = True
+        self._denied: set[str] = set()  # the missing permissions, as ACL rules
         self._heard_ns: int | None = None  # the last sign of life of the subscription, if there is one
         self._is_stopped = False
 
@@ -50,6 +57,7 @@ class _Listener:
             retry_ns = now_ns() + _RETRY_INTERVAL_NS
             with error_guard, suppress(*_FAULTS):
                 if self._ask() and not self._is_stopped:
+                    self._warn_of_missing_permissions()
                     self._wait_for_event()
                     continue
             if self._reply is None and len(self._primary.sentinels) == 1:
@@ -65,19 +73,19 @@ class _Listener:
         still_wins = reply and current and reply.answer.address == current.address
         polled = self._poll() if still_wins else None
         if reply is None or polled != reply.answer.address:
-            reply = self._primary.query(self._queries, self._may_get_address)
+            reply = self._primary.query(self._queries, _GET_ADDRESS not in self._denied)
         if state.report(reply.answer, Source(not reply.has_contact, self._position), asked_ns):
             self._reply = reply
         return self._reply is not None
 
     def _poll(self) -> Address | None:
         """Ask for the address alone, since the reply that has the epoch describes every service."""
-        if self._may_get_address:
+        if _GET_ADDRESS not in self._denied:
             self._queries.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._primary.name)
             try:
                 return read_address(self._queries)
             except NoPermissionError:
-                self._may_get_address = False
+                self._denied.add(_GET_ADDRESS)
         return None
 
     def _wait_for_event(self) -> None:
@@ -100,8 +108,14 @@ class _Listener:
             self._events.send_command("SUBSCRIBE", channel)
             try:
                 self._events.read_response()
-            except NoPermissionError:
-                self._primary.warn_missing_permission()
+            except NoPermissionError as error:
+                self._denied.add("+subscribe" if "'subscribe'" in str(error).lower() else f"&{channel}")
+
+    def _warn_of_missing_permissions(self) -> None:
+        """Warn once. After the first poll, which follows the subscription, all of them are known."""
+        if self._denied and self._primary.state.claim_warning("permissions"):
+            rules = " and ".join(sorted(self._denied, key=lambda rule: (rule.startswith("&"), rule)))
+            log_in_background(logging.WARNING, _MISSING_PERMISSIONS, self._primary.label, rules)
 
     def stop(self) -> None:
         """Tell the thread to end, and interrupt any blocked read."""
