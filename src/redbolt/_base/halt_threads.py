@@ -27,12 +27,13 @@ from redbolt._base.greenlets import original
 from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
 
-__all__ = ["run_haltable"]
+__all__ = ["on_final_exit", "run_haltable", "sleep_briefly"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _POLL_INTERVAL_S: Final = 0.0005
 
 _threads: set[_HaltableThread] = set()  # threads that have neither ended nor halted
+_final_hooks: list[Callable[[], object]] = []
 _is_exiting = False
 _wake_pipe = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
 
@@ -122,7 +123,17 @@ def _halt_all() -> None:
         for thread in unsafe:
             if thread.wake is not None:
                 thread.wake()
-        _held_lock().acquire(timeout=_POLL_INTERVAL_S)
+        sleep_briefly()
+
+
+def sleep_briefly() -> None:
+    """Block this OS thread for one poll interval, without switching greenlets."""
+    _held_lock().acquire(timeout=_POLL_INTERVAL_S)
+
+
+def on_final_exit(hook: Callable[[], object]) -> None:
+    """Call ``hook()`` at interpreter exit, after the last ``atexit`` handler and the halt."""
+    _final_hooks.append(hook)
 
 
 class _FinalExitHandler:
@@ -137,6 +148,8 @@ class _FinalExitHandler:
         is_exit = get_frame().f_back is None
         if is_exit and not process.fork_is_pending():
             _halt_all()
+            for hook in _final_hooks:
+                hook()
 
 
 def _after_fork() -> None:

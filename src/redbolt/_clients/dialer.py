@@ -10,6 +10,7 @@ from redbolt._clients.tls_alerts import with_alert_reports
 from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_prompt
 from redbolt._clients.tls_port import with_plaintext_detection
 from redbolt._clients.tls_settings import TlsSettings
+from redbolt._clients.tls_setup import with_guarded_setup
 
 __all__ = ["Dialer"]
 
@@ -123,9 +124,9 @@ class Dialer:
         if address is not None:
             arguments["host"], arguments["port"] = address
         if self.what != "TLS":
-            return self.connection_class(**arguments)
+            return with_guarded_setup(self.connection_class(**arguments))
         connection = self.connection_class(**without_passphrase_prompt(arguments))
-        return with_plaintext_detection(with_alert_reports(connection))
+        return with_plaintext_detection(with_alert_reports(with_guarded_setup(connection)))
 
     def tls_fault(self, error: BaseException) -> str:
         """Return the text of a setup fault if unusable TLS settings explain a failed connect, or else ""."""

@@ -1,0 +1,83 @@
+"""A fork and the exit wait while a background thread builds an SSL context, but not for the network."""
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+
+import pytest
+import redis
+
+from redbolt._clients import tls_setup
+from tests.support.clients import eventually
+
+pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+
+PROGRAM = """
+import os, ssl, sys, threading, time, redbolt
+url, engine, ending, seconds = sys.argv[1:]
+building, create = threading.Event(), ssl.create_default_context
+
+def create_slowly(*arguments, **options):
+    os.write(1, b"(")
+    building.set()
+    time.sleep(float(seconds))
+    os.write(1, b")")
+    return create(*arguments, **options)
+
+lock = redbolt.Lock(url, "name", engine=engine, node_timeout=0.01)
+ssl.create_default_context = create_slowly
+try:
+    lock.locked()
+except redbolt.NodesUnavailable:
+    building.wait()
+if ending == "fork":
+    os.fork()
+    os._exit(0)
+"""
+
+
+@pytest.fixture
+def silent_port():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server.getsockname()[1]
+
+
+def marks_of(url, engine, ending, seconds):
+    """Return "(" for each context that the program has begun, and ")" for each that it has built."""
+    command = [sys.executable, "-W", "ignore", "-c", PROGRAM, url, engine, ending, str(seconds)]
+    return subprocess.check_output(command, text=True, timeout=60)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("ending", ["fork", "exit"])
+def test_fork_and_exit_wait_for_the_context_of_a_sentinels_connection(silent_port, engine_kind, ending):
+    assert marks_of(f"sentinels://127.0.0.1:{silent_port}/main", engine_kind, ending, 0.15) == "()"
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("ending", ["fork", "exit"])
+def test_fork_and_exit_wait_for_the_context_of_the_pure_engine(silent_port, ending):
+    assert marks_of(f"rediss://127.0.0.1:{silent_port}", "pure", ending, 0.15) == "()"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["fork", "exit"])
+def test_context_that_hangs_is_not_waited_for(silent_port, ending):
+    assert marks_of(f"rediss://127.0.0.1:{silent_port}", "pure", ending, 600) == "("
+
+
+def test_fork_does_not_wait_for_a_handshake(monkeypatch, background):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        host, port = server.getsockname()
+        connection = tls_setup.with_guarded_setup(redis.SSLConnection(host=host, port=port, socket_timeout=60))
+        connecting = background.submit(connection._connect)
+        with server.accept()[0] as peer:
+            assert peer.recv(1)
+            monkeypatch.setattr(tls_setup, "sleep_briefly", (slept := threading.Event()).set)
+            if not (child := os.fork()):
+                os._exit(0)
+            os.waitpid(child, 0)
+            assert not slept.is_set()
+        eventually(connecting.done)
