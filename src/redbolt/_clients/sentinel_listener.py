@@ -21,6 +21,7 @@ from redbolt._base.log import ErrorGuard
 from redbolt._clients.discovery import log_in_background
 from redbolt._clients.host_lists import Address
 from redbolt._clients.sentinel import Reply, SentinelPrimary, read_address
+from redbolt._clients.sentinel_health import SentinelHealth
 from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Source
 
 __all__ = ["start_listeners", "stop_listeners"]
@@ -41,7 +42,8 @@ _FAULTS: Final = (RedisError, OSError, ValueError, LookupError)
 class _Listener:
     """A background thread with two connections to one sentinel: for its questions, and for events."""
 
-    def __init__(self, primary: SentinelPrimary, sentinel: Address) -> None:
+    def __init__(self, primary: SentinelPrimary, sentinel: Address, health: SentinelHealth) -> None:
+        self._health = health
         self.thread = BackgroundThread(self._run, "redbolt-sentinel")
         self._primary, self._position = primary, primary.sentinels.index(sentinel)
         self._queries = primary.connection(sentinel, max_timeout=ANSWER_TTL_NS / 1e9)
@@ -71,11 +73,18 @@ class _Listener:
         asked_ns, state = now_ns(), self._primary.state
         reply, self._reply, current = self._reply, None, state.current
         still_wins = reply and current and reply.answer.address == current.address
-        polled = self._poll() if still_wins else None
-        if reply is None or polled != reply.answer.address:
-            reply = self._primary.query(self._queries, _GET_ADDRESS not in self._denied)
+        try:
+            polled = self._poll() if still_wins else None
+            # Rivals may be one server, whose run ID has changed since the last reply.
+            if reply is None or polled != reply.answer.address or self._health.rivals:
+                reply = self._primary.query(self._queries, _GET_ADDRESS not in self._denied)
+        except Exception:
+            if not self._is_stopped:
+                self._health.note(self._position, None)
+            raise
         if state.report(reply.answer, Source(not reply.has_contact, self._position), asked_ns):
             self._reply = reply
+        self._health.note(self._position, reply)
         return self._reply is not None
 
     def _poll(self) -> Address | None:
@@ -127,6 +136,7 @@ class _Listener:
 
 
 _listeners: dict[tuple[SentinelPrimary, Address], _Listener] = {}
+_health: dict[SentinelPrimary, SentinelHealth] = {}  # lives as long as the primary's listeners
 
 
 def start_listeners(primary: SentinelPrimary) -> None:
@@ -134,7 +144,7 @@ def start_listeners(primary: SentinelPrimary) -> None:
     for sentinel in primary.sentinels:
         if (key := (primary, sentinel)) in _listeners:
             continue
-        listener = _Listener(primary, sentinel)
+        listener = _Listener(primary, sentinel, _health.setdefault(primary, SentinelHealth(primary)))
         if _listeners.setdefault(key, listener) is listener:  # threads may race
             try:
                 listener.thread.start()
@@ -146,6 +156,9 @@ def start_listeners(primary: SentinelPrimary) -> None:
 def stop_listeners(keep: Container[object] = ()) -> None:
     """Stop the listeners of all primaries that are not in ``keep``."""
     stopped = [each for key in list(_listeners) if key[0] not in keep and (each := _listeners.pop(key, None))]
+    for primary in list(_health):
+        if primary not in keep:
+            _health.pop(primary, None)
     for listener in stopped:
         listener.stop()
     end_ns = now_ns() + _RETRY_INTERVAL_NS
@@ -154,3 +167,4 @@ def stop_listeners(keep: Container[object] = ()) -> None:
 
 
 process.on_fork(_listeners.clear)
+process.on_fork(_health.clear)

@@ -17,7 +17,8 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
 7. For half a second after a lookup, or a running process's change to that epoch, a lookup does not ask.
 8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
 9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
-   each event and once a second, for the address alone. If that is the same, it repeats its answer.
+   each event and once a second, for the address alone. If that is the same, it repeats its answer, unless
+   `sentinel_health` sees rival primaries.
 10. Otherwise a listener ignores events, and asks twice a second. Behind a single address, it reconnects.
 """
 

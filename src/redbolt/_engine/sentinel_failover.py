@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 
+from redbolt._clients.discovery import log_in_background
 from redbolt._clients.sentinel import SentinelPrimary, forget_primaries
 from redbolt._clients.sentinel_listener import start_listeners, stop_listeners
 from redbolt._engine.contract import Engine
 from redbolt._engine.registry import engines, on_closed, on_freed
 from redbolt.node import Node
 
-__all__ = ["watch_failovers"]
+__all__ = ["REPEATED_PRIMARY", "watch_failovers"]
+
+REPEATED_PRIMARY = (
+    "several URLs of a quorum lead to the same primary, so its locks look taken: put all sentinels into one"
+    " URL, as in sentinel://host1,host2,host3/name"
+)
 
 
 def watch_failovers(nodes: tuple[Node, ...]) -> None:
@@ -27,6 +34,15 @@ def _engines_of(primary: SentinelPrimary) -> list[Engine]:
 def _listen(primary: SentinelPrimary) -> None:
     if any(engine.in_use for engine in _engines_of(primary)):  # not after `redbolt.close`
         start_listeners(primary)
+    for engine in _engines_of(primary):
+        _warn_of_repeated_primary(engine)
+
+
+def _warn_of_repeated_primary(engine: Engine) -> None:
+    found = [(each, node.db) for node in engine.nodes if isinstance(each := node.discovery, SentinelPrimary)]
+    places = [(answer.address, db) for each, db in found if (answer := each.state.current)]
+    if len(set(places)) < len(places) and found[0][0].state.claim_warning("repeated primary"):
+        log_in_background(logging.WARNING, REPEATED_PRIMARY)
 
 
 def _move_engines(primary: SentinelPrimary) -> None:
