@@ -27,6 +27,7 @@ class Agreement:
     Attributes:
         failovers: how many failovers came before it.
         is_obscured: see `SentinelGroup`.
+        is_disputed: whether other sentinels name another primary in its epoch. Running workers must stay.
     """
 
     primary: LocalNode
@@ -35,10 +36,11 @@ class Agreement:
     grace: float
     since: float
     until: float
+    is_disputed: bool = False
 
     @property
     def is_binding(self) -> bool:
-        return self.failovers > 0 and not self.is_obscured
+        return (self.failovers > 0 or self.is_disputed) and not self.is_obscured
 
 
 class Observer:
@@ -52,6 +54,7 @@ class Observer:
         self.current: Agreement | None = None
         self._deployment = deployment
         self._failovers, self._grace = 0, GRACE
+        self._is_disputed = False
         self._deposed: LocalNode | None = None
         self._mutex = threading.Lock()
         self._has_ended = threading.Event()
@@ -72,6 +75,11 @@ class Observer:
             self._failovers += 1
             self._grace = GRACE_AFTER_REBUILD if kind == "rebuild" else GRACE
 
+    def set_disputed(self, is_disputed: bool) -> None:
+        """Begin a new agreement. A dispute gives no grace, since no worker has to move."""
+        with self._mutex:
+            self.current, self._is_disputed, self._grace = None, is_disputed, 0 if is_disputed else GRACE
+
     def _watch(self) -> None:
         while not self._has_ended.wait(POLL_INTERVAL):
             with self._mutex:
@@ -84,7 +92,9 @@ class Observer:
         if last and is_same and ended - last.until < MAX_POLL_GAP:
             last.until = began
         elif primary:
-            self.current = Agreement(primary, self._failovers, is_obscured, self._grace, ended, ended)
+            self.current = Agreement(
+                primary, self._failovers, is_obscured, self._grace, ended, ended, self._is_disputed
+            )
         else:
             self.current = None
 

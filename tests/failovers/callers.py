@@ -29,7 +29,13 @@ from tests.support import old_release
 LEASE = 3.0  # seconds, for the renewed and the contended lock
 WAIT = 8.0  # the waiters' blocking_timeout
 REPLY_TIMEOUT = 60
-HABITS = {"busy": ("busy", "keeper"), "waiter": ("waiter", "waiter"), "idle": ("idle",), "spawner": ("idle",)}
+HABITS = {
+    "busy": ("busy", "keeper"),
+    "waiter": ("waiter", "waiter"),
+    "idle": ("idle",),
+    "spawner": ("idle",),
+    "newcomer": ("newcomer",),
+}
 """What the callers of each kind of worker do."""
 
 
@@ -92,7 +98,15 @@ class Caller:
         self._replies.close()
         self.socket.close()
 
+    def take_first_lock(self) -> tuple[str, str | None]:
+        """Let a newcomer acquire a lock and keep it. Return its name, and the error, if any."""
+        name = next(self._names)
+        reply = self._request("acquire", name, REPLY_TIMEOUT, False, WAIT)
+        return name, reply["error"] or (None if reply["result"] else "refused")
+
     def _run(self) -> None:
+        if self.habit == "newcomer":
+            return
         try:
             while not self._has_ended.is_set():
                 self._use_lock()
@@ -165,7 +179,7 @@ def running_workers(
     workers, callers = [], []
     for number, worker in enumerate(plan.workers):
         habits = enumerate(HABITS[worker.role])
-        own = [Caller(worker, habit, f"{plan.seed}:{number}:{index}", observer) for index, habit in habits]
+        own = [Caller(worker, habit, f"{plan.seed}:{worker.role}:{number}:{index}", observer) for index, habit in habits]
         workers.append((worker, [caller.far_end.fileno() for caller in own]))
         callers += own
 

@@ -6,6 +6,7 @@ import random
 from typing import NamedTuple
 
 TROUBLES = ("none", "slow", "silent", "silent", "stale", "stale", "dead", "rebuilt", "blackout")
+DISAGREEMENTS = ("parallel", "placeholder", "stuck")
 FAILOVERS = ("planned", "planned", "crash", "restart", "hang")
 
 
@@ -15,6 +16,7 @@ class Worker(NamedTuple):
     Attributes:
         role: "busy" locks five times a second, and holds a renewed lease. "idle" makes no call during a
             failover. "waiter" has two callers at a contended lock. "spawner" is idle, and forks for each use.
+            A "newcomer" takes one lock, its first, during a trouble.
         api: "threads" or "tasks". Under gevent, the threads are greenlets.
         installed: whether it uses redis-py's lock after `install()`.
     """
@@ -44,6 +46,10 @@ class Plan(NamedTuple):
         gap: the seconds between two failovers.
         absence: the seconds for which an old primary stays away once it has been replaced.
         disconnects: whether the last primary closes its clients' connections once.
+        disagreement: why sentinels name different primaries in one epoch. Before the first failover, each
+            watches a server of its own after a "parallel" start, or the victim watches a dead "placeholder".
+            A "stuck" victim has the epoch of the last failover with the crashed primary's address.
+        newcomers: the workers that start during the disagreement, or else after the last failover.
     """
 
     seed: int
@@ -63,11 +69,14 @@ class Plan(NamedTuple):
     victim: int = 0
     one_address: bool = False
     min_replicas: int = 0
+    disagreement: str = ""
+    newcomers: tuple[Worker, ...] = ()
 
     def __str__(self) -> str:
         fields = self._asdict() | {
             "failovers": ",".join(self.failovers),
             "workers": ",".join(map(str, self.workers)),
+            "newcomers": ",".join(map(str, self.newcomers)),
         }
         return " ".join(f"{name}={value}" for name, value in fields.items() if value or name == "victim")
 
@@ -93,12 +102,24 @@ def draw(seed: int) -> Plan:
     )
     if is_cluster:
         return plan
-    return plan._replace(
+    plan = plan._replace(
         trouble=rng.choice(TROUBLES),
         victim=rng.randrange(3),
         one_address=rng.random() < 0.3,
         min_replicas=rng.choice((0, 0, 1)),
     )
+    # Behind one address, each new worker may hear another sentinel.
+    return plan if plan.one_address else _add_newcomers(rng, plan)
+
+
+def _add_newcomers(rng: random.Random, plan: Plan) -> Plan:
+    disagreement = rng.choice(DISAGREEMENTS) if rng.random() < 0.5 else ""
+    if disagreement == "stuck":
+        plan = plan._replace(trouble="none", failovers=("crash",))
+    elif not disagreement and (plan.trouble in ("none", "blackout") or "rebuild" in plan.failovers):
+        return plan
+    newcomers = [worker._replace(role="newcomer", installed=False) for worker in rng.sample(plan.workers, 3)]
+    return plan._replace(disagreement=disagreement, newcomers=tuple(newcomers))
 
 
 def _draw_failovers(rng: random.Random, is_cluster: bool, server: str) -> tuple[str, ...]:

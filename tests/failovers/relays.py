@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from typing import Any, Self
 
 SLOW_DELAY = 0.7  # seconds
+ZONE_DELAY = 0.01
 MAX_LAG = 0.15
 
 
@@ -19,12 +20,14 @@ class Relays:
 
     Attributes:
         slow: the ports whose replies are delayed.
+        far: the ports whose replies are delayed as in another zone.
         silent: the ports whose replies are held back. None is lost.
         withdrawn: the ports that get no new connections from an address with several ports.
     """
 
     def __init__(self, seed: int) -> None:
         self.slow: set[int] = set()
+        self.far: set[int] = set()
         self.silent: set[int] = set()
         self.withdrawn: set[int] = set()
         self._rng = random.Random(seed)
@@ -95,6 +98,8 @@ class Relays:
             while data := await source.read(65536):
                 if port in self.slow:
                     await asyncio.sleep(SLOW_DELAY)
+                elif port in self.far:
+                    await asyncio.sleep(ZONE_DELAY)
                 while port in self.silent:
                     await asyncio.sleep(0.1)
                 if sink.is_closing():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import redis
 
-from tests.failovers import verdicts
+from tests.failovers import newcomers, verdicts
 from tests.failovers.agreements import Agreement, Observer
 from tests.failovers.callers import LEASE, Caller, running_workers
 from tests.failovers.cluster import Cluster
@@ -52,7 +52,10 @@ class Outcome:
 def play(plan: Plan, release: str | None = None) -> Outcome:
     """Run a plan. Only an inconclusive run is repeated, never one with a violation."""
     if release:  # an earlier release is not compiled
-        plan = plan._replace(workers=tuple(worker._replace(engine="pure") for worker in plan.workers))
+        workers, new = (
+            tuple(worker._replace(engine="pure") for worker in group) for group in (plan.workers, plan.newcomers)
+        )
+        plan = plan._replace(workers=workers, newcomers=new)
     for _ in range(ATTEMPTS):
         with tempfile.TemporaryDirectory(prefix="failovers-") as folder:
             outcome = Run(plan, Path(folder), release).play()
@@ -69,6 +72,7 @@ class Run:
         self._origin = time.monotonic()
         self._log = folder / "log"
         self._callers: list[Caller] = []
+        self._newcomers: list[Caller] = []
         self._disconnects: list[float] = []
         self._unannounced_hangs: list[tuple[float, float]] = []
 
@@ -95,6 +99,12 @@ class Run:
         self._deployment = kind(plan, certificate, stack)
         self._observer = stack.enter_context(Observer(self._deployment))
         settings = {**self._deployment.settings, "origin": self._origin}
+        if plan.newcomers:  # they make no request until their first lock, and have no parent that did
+            late = plan._replace(workers=plan.newcomers, forked=False)
+            workers = running_workers(late, settings, self._observer, self._log, self._release)
+            self._newcomers = stack.enter_context(workers)
+        if plan.disagreement:  # a worker is running only once it has found a primary that a sentinel reaches
+            self._deployment.wait_until_ready()
         workers = running_workers(plan, settings, self._observer, self._log, self._release)
         self._callers = stack.enter_context(workers)
         self._deployment.wait_until_ready()
@@ -106,10 +116,14 @@ class Run:
 
     def _disturb(self) -> None:
         plan = self._plan
+        if plan.disagreement in ("parallel", "placeholder"):
+            self._disagree()
         self._deployment.begin_trouble()
         for index, kind in enumerate(plan.failovers):
             time.sleep(plan.gap if index else plan.lead)
             self._fail_over(kind)
+        if plan.newcomers and not plan.disagreement:
+            self._start_newcomers()
         if self._deployment.is_obscured:
             time.sleep(1 + plan.lead)
         self._deployment.end_trouble()
@@ -117,12 +131,41 @@ class Run:
 
         if plan.disconnects:
             time.sleep(1 + plan.lead)
-            primary = self._agreement().primary
-            self._disconnects.append(time.monotonic())
-            ask(primary, "CLIENT", "KILL", "TYPE", "normal")
-            self._disconnects.append(time.monotonic())
-            self._note("the primary has closed its connections")
+            self._disconnect()
         eventually(self._has_seen_enough, STEP_TIMEOUT, "each caller makes calls under the last agreement")
+        if plan.disagreement == "stuck":
+            self._disagree()
+
+    def _disconnect(self) -> None:
+        primary = self._agreement().primary
+        self._disconnects.append(time.monotonic())
+        ask(primary, "CLIENT", "KILL", "TYPE", "normal")
+        self._disconnects.append(time.monotonic())
+        self._note("the primary has closed its connections")
+
+    def _disagree(self) -> None:
+        """Mislead sentinels. Running workers must stay on the primary, and new ones must choose alike."""
+        group, primary = self._deployment, self._agreement().primary
+        group.begin_disagreement(crashed=next(iter(group.down), None))
+        self._observer.set_disputed(True)
+        self._note(f"the disagreement '{self._plan.disagreement}'")
+        self._start_newcomers()
+        if self._plan.disconnects:  # so that running workers look the primary up
+            self._disconnect()
+        eventually(self._has_seen_enough, STEP_TIMEOUT, "each caller makes calls during the disagreement")
+        if self._plan.disagreement != "stuck":
+            self._observer.set_disputed(False)
+            group.end_disagreement(primary)
+            group.wait_until_ready()
+
+    def _start_newcomers(self) -> None:
+        before = self._agreement().primary
+        outcomes = newcomers.first_locks(self._deployment, self._newcomers)
+        self._note(f"new workers have locked on {outcomes}")
+        if self._agreement().primary is not before:
+            self._outcome.gaps.append("an unplanned failover came while new workers started")
+        elif violation := newcomers.violation(outcomes):
+            self._outcome.violations.append(violation)
 
     def _fail_over(self, kind: str) -> None:
         deployment = self._deployment

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 import redis
 
@@ -18,6 +19,7 @@ from tests.support.tls import Certificate
 SERVICE = "main"
 _REQUIRED = "resetchannels -@all +sentinel|masters +subscribe +ping &+switch-master"
 _OPTIONAL = "+sentinel|get-master-addr-by-name &+promoted-slave"
+_NO_REPLICAS = "--min-replicas-to-write", "0"
 
 
 class SentinelGroup:
@@ -38,6 +40,10 @@ class SentinelGroup:
         options += [*tls, *servers.user_options(plan)]
         self._servers = stack.enter_context(LocalNodes(4, server=plan.server, tls=plan.tls, config=options))
         self._replicate(self._servers[0], list(self._servers)[1:])
+        self._strays: list[LocalNode] = []  # independent servers, which only misled sentinels name
+        if plan.disagreement in ("parallel", "placeholder"):
+            strays = LocalNodes(2, server=plan.server, tls=plan.tls, config=[*options, *_NO_REPLICAS])
+            self._strays += stack.enter_context(strays)
 
         sentinels = LocalNodes(3, server=plan.server, tls=plan.tls, config=["--sentinel", *tls])
         sentinels._settings = self._configuration(self._servers[0])
@@ -111,6 +117,42 @@ class SentinelGroup:
             self._relays.withdraw(client_port(self._victim))
         self.is_obscured = False
 
+    def begin_disagreement(self, crashed: LocalNode | None) -> None:
+        """Restart sentinels with another primary in the present epoch. At least one keeps the right one."""
+        kind, epoch = self._plan.disagreement, int(self._state(self._victim)[b"config-epoch"])
+        others = [each for each in self._sentinels if each is not self._victim]
+        if kind == "parallel":
+            misled = dict(zip(others, self._strays, strict=True))
+        else:
+            misled = {self._victim: crashed or self._strays[0]}
+            misled[self._victim].kill()
+
+        for sentinel, server in misled.items():
+            self._healthy.remove(sentinel)
+            self._reconfigure(sentinel, server, epoch)
+        for sentinel in self._sentinels:
+            if kind == "parallel" or sentinel not in misled:
+                eventually(lambda each=sentinel: self._has_contact(each), STEP_TIMEOUT, "it reaches its server")
+
+    def end_disagreement(self, primary: LocalNode) -> None:
+        """Give the misled sentinels the right primary, before any failover."""
+        for sentinel in self._sentinels:
+            if sentinel not in self._healthy:
+                self._reconfigure(sentinel, primary, 0)
+                self._healthy.append(sentinel)
+
+    def live_servers(self) -> list[LocalNode]:
+        return [each for each in (*self._servers, *self._strays) if each.alive and each not in self.down]
+
+    @contextmanager
+    def seen_from(self, zone: int) -> Iterator[None]:
+        """Let the sentinel with this number answer before the others."""
+        self._relays.far.update(client_port(each) for each in self._sentinels if each is not self._sentinels[zone])
+        try:
+            yield
+        finally:
+            self._relays.far.clear()
+
     def request_failover(self, primary: LocalNode, kind: str) -> None:
         if kind == "rebuild":
             self._rebuild(primary)
@@ -139,6 +181,20 @@ class SentinelGroup:
         for sentinel in self._sentinels:
             sentinel._settings = self._configuration(new)
             sentinel.start()
+
+    def _reconfigure(self, sentinel: LocalNode, primary: LocalNode, epoch: int) -> None:
+        """Restart a sentinel. It keeps its ID, so that its peers do not count it twice."""
+        identity = ask(sentinel, "SENTINEL", "MYID").decode()
+        sentinel.kill()
+        sentinel._settings = (
+            f"{self._configuration(primary)}sentinel myid {identity}\n"
+            f"sentinel config-epoch {SERVICE} {epoch}\nsentinel current-epoch {epoch}\n"
+        )
+        sentinel.start()
+
+    def _has_contact(self, sentinel: LocalNode) -> bool:
+        state = self._state(sentinel)
+        return state[b"flags"] == b"master" and bool(state[b"runid"])
 
     def _configuration(self, primary: LocalNode) -> str:
         rules = _REQUIRED if self._plan.permissions == "least" else f"{_REQUIRED} {_OPTIONAL}"

@@ -14,6 +14,7 @@ if json.loads(sys.argv[1])["gevent"]:
     monkey.patch_all()
 
 import asyncio
+import importlib
 import logging
 import os
 import socket
@@ -37,11 +38,13 @@ SETUP = json.loads(sys.argv[1])
 IS_CLUSTER = SETUP["deployment"] == "cluster"
 
 
-def url() -> str:
+def url(is_patient: bool = False) -> str:
     login, authority = SETUP["login"], SETUP["authority"]
     options = {"ssl_ca_certs": authority} if authority else {}
     if not IS_CLUSTER:
         options |= {f"sentinel_{name}": value for name, value in login.items()}
+    if is_patient:
+        options["sentinel_socket_timeout"] = 2
     scheme = SETUP["deployment"] + "s" * bool(authority)
     user = "{username}:{password}@".format(**login) if login else ""
     hosts = ",".join(f"{host}:{port}" for host, port in SETUP["addresses"])
@@ -70,7 +73,8 @@ class Locks:
         if self.worker.installed and not renew:
             return self.client.lock(name, timeout=lease)
         api = redbolt.asyncio if self.is_async else redbolt
-        return api.Lock(url(), name, timeout=lease, renew=renew, engine=self.worker.engine)
+        address = url(is_patient=self.worker.role == "newcomer")
+        return api.Lock(address, name, timeout=lease, renew=renew, engine=self.worker.engine)
 
 
 class Caller:
@@ -140,6 +144,9 @@ def work(worker: Worker, descriptors: list[int], foreign: list[int]) -> None:
     for descriptor in foreign:
         os.close(descriptor)
     log_as(str(worker))
+    if worker.role == "newcomer":
+        # The guarantee is for workers that hear the same sentinels. On a busy machine, 20 ms do not ensure it.
+        importlib.import_module("redbolt._clients.sentinel")._REPLY_GRACE_PERIOD = 2
     if worker.installed:
         os.environ["REDBOLT_ENGINE"] = worker.engine
         redbolt.compat.install()
