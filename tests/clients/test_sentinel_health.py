@@ -12,7 +12,7 @@ from tests.support.scripted_sentinels import GET_ADDRESS, ScriptedSentinel, scri
 
 FAILURES = dict.fromkeys(["MASTERS", GET_ADDRESS], "ERR try again")
 SILENT, SPLIT = "no sentinel has named a primary", "have named different primaries"
-TWICE = "put all sentinels into one URL"
+TWICE = "put all sentinels in one URL"
 
 
 @pytest.fixture
@@ -25,12 +25,15 @@ def elapse(service, clock, caplog):
             sentinel.announce()
         clock(0.1)
 
+    def wait_for_questions(sentinel, count):
+        eventually(lambda: hurry() or len(sentinel.questions) >= count)
+
     def elapse(*steps):
         caplog.clear()
         for seconds in (0, *steps):
             clock(seconds)
-            asked = {each: len(each.questions) + 5 for each in service.sentinels}  # a turn takes up to three
-            eventually(lambda asked=asked: hurry() or all(len(each.questions) >= asked[each] for each in asked))
+            for sentinel, asked in [(each, len(each.questions)) for each in service.sentinels]:
+                wait_for_questions(sentinel, asked + 7)  # a turn of a listener takes up to three
         return [record.levelname for record in caplog.records if "has changed" not in record.getMessage()]
 
     return elapse
@@ -66,7 +69,7 @@ def test_rival_primaries_are_logged_once_and_so_is_their_end(service, elapse, ca
 
     caplog.clear()
     wrong.name_primary(service.old, 1)
-    eventually(lambda: "no longer name different primaries" in caplog.text)
+    eventually(lambda: "no longer disagree" in caplog.text)
     assert elapse(11) == []
 
 
@@ -108,7 +111,7 @@ def test_failure_before_close_does_not_count_afterwards(service, elapse, clock):
 
 def doctor(*urls):
     options = [word for url in urls[1:] for word in ("--node", url)]
-    text, as_json = (invoke(urls[0], "doctor", "--node", urls[0], *options, *more) for more in ([], ["--json"]))
+    text, as_json = (invoke(urls[0], "doctor", *options, *more) for more in ([], ["--json"]))
     assert text.exit_code == as_json.exit_code
     return text.exit_code, text.output, json.loads(as_json.stdout)["nodes"]
 

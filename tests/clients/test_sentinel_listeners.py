@@ -204,7 +204,9 @@ def test_each_failover_is_logged_once_with_both_addresses(service, caplog, datab
 
 
 @pytest.mark.parametrize("is_only_address", [False, True])
-def test_sentinel_that_lacks_the_service_keeps_its_connection_unless_it_is_alone(service, clock, is_only_address):
+def test_sentinel_that_lacks_the_service_keeps_its_connection_unless_it_is_alone(
+    service, clock, is_only_address
+):
     sentinel = service.sentinels[0]
     service.lock_on_old(*[sentinel] * is_only_address)
     sentinel.wait_until_heard()

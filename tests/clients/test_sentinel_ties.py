@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 import redbolt
-from redbolt._clients.sentinel_state import Answer, PrimaryState, Source
+from redbolt._clients.sentinel_state import Answer, PrimaryState
 from tests.support.clients import eventually, raw
 from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 
@@ -53,7 +53,7 @@ def test_running_process_keeps_its_address_against_the_first_sentinel(service, c
     last.flags = flags
     for sentinel in first, second:
         sentinel.fail_over(service.new, epoch=1)
-        sentinel.wait_until_heard(lambda sentinel=sentinel: (sentinel.announce(), last.announce(), clock(0.05)))
+        sentinel.wait_until_heard(lambda: (last.announce(), first.announce(), clock(0.05)))
     assert not lock.locked()
 
     clock(0.6)  # so that the reconnect asks again
@@ -94,7 +94,7 @@ def test_second_engine_of_a_new_process_waits_for_the_first_sentinel(service, ca
 def hear(state, answers, asked_s):
     """Report (position, epoch, address, has contact) in this order, and return the lookup's result."""
     for position, epoch, address, has_contact in answers:
-        state.report(Answer(epoch, address), Source(not has_contact, position), asked_s * 10**9)
+        state.report(Answer(epoch, address), has_contact, position, asked_s * 10**9)
     return state.use()
 
 
@@ -124,5 +124,5 @@ def test_choice_does_not_depend_on_the_order_of_the_answers(before, seconds, ans
 def test_stuck_sentinel_does_not_undo_a_failover_that_was_heard_first():
     state = PrimaryState("main")
     hear(state, [(0, 0, X, True)], 100)
-    state.report(Answer(1, Y), Source(True, 2), 101 * 10**9)
+    state.report(Answer(1, Y), False, 2, 101 * 10**9)
     assert hear(state, [(0, 1, X, True), (1, 1, X, True)], 102) == Y

@@ -71,7 +71,9 @@ def test_context_that_hangs_is_not_waited_for(silent_port, ending):
 def test_fork_does_not_wait_for_a_handshake(monkeypatch, background):
     with socket.create_server(("127.0.0.1", 0)) as server:
         host, port = server.getsockname()
-        connection = tls_setup.with_guarded_setup(redis.SSLConnection(host=host, port=port, socket_timeout=60))
+        connection = tls_setup.with_guarded_setup(
+            redis.SSLConnection(host=host, port=port, socket_timeout=60)
+        )
         connecting = background.submit(connection._connect)
         with server.accept()[0] as peer:
             assert peer.recv(1)

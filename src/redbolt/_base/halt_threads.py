@@ -27,13 +27,13 @@ from redbolt._base.greenlets import original
 from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
 
-__all__ = ["on_final_exit", "run_haltable", "sleep_briefly"]
+__all__ = ["final_hooks", "run_haltable", "sleep_briefly"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _POLL_INTERVAL_S: Final = 0.0005
 
 _threads: set[_HaltableThread] = set()  # threads that have neither ended nor halted
-_final_hooks: list[Callable[[], object]] = []
+final_hooks: list[Callable[[], object]] = []  # called at exit, after the last `atexit` handler and the halt
 _is_exiting = False
 _wake_pipe = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
 
@@ -131,11 +131,6 @@ def sleep_briefly() -> None:
     _held_lock().acquire(timeout=_POLL_INTERVAL_S)
 
 
-def on_final_exit(hook: Callable[[], object]) -> None:
-    """Call ``hook()`` at interpreter exit, after the last ``atexit`` handler and the halt."""
-    _final_hooks.append(hook)
-
-
 class _FinalExitHandler:
     """Halts the threads from its finalizer. `atexit` frees this object only after all handlers have run."""
 
@@ -148,7 +143,7 @@ class _FinalExitHandler:
         is_exit = get_frame().f_back is None
         if is_exit and not process.fork_is_pending():
             _halt_all()
-            for hook in _final_hooks:
+            for hook in final_hooks:
                 hook()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import Final
 
 from redbolt._base.background import real_lock
 from redbolt._base.clock import now_ns
@@ -13,16 +12,10 @@ from redbolt._clients.sentinel_state import ANSWER_TTL_NS
 
 __all__ = ["SentinelHealth"]
 
-_WARNING_DELAY_NS: Final = 10_000_000_000
-_SILENT: Final = (
-    "no sentinel has named a primary for 10 s, so a failover would be missed. Run `redbolt doctor`",
-    "a sentinel names a primary again",
-)
-_SPLIT: Final = (
-    "the sentinels have named different primaries in one epoch for 10 s ({}), so two clients can hold the"
-    " same lock. Run `redbolt doctor`, and correct the sentinels that are wrong",
-    "the sentinels no longer name different primaries",
-)
+_WARNING_DELAY_NS = 10_000_000_000
+_SILENT = "no sentinel has named a primary for 10 s, so a failover would be missed. Run `redbolt doctor`"
+_SPLIT = "the sentinels have named different primaries for 10 s ({}), so two clients can hold the same lock"
+_ENDS = {_SILENT: "a sentinel names a primary again", _SPLIT: "the sentinels no longer disagree"}
 
 
 class SentinelHealth:
@@ -33,32 +26,25 @@ class SentinelHealth:
         self._primary, self._mutex = primary, real_lock()
         self._replies: dict[int, tuple[Reply, int]] = {}  # with their times, by the sentinel's position
         self._failed: set[int] = set()  # the sentinels that have failed since the last reply of any
-        self._began_ns: dict[tuple[str, str], int] = {}  # for each present trouble
-        self._logged: set[tuple[str, str]] = set()
+        self._began_ns: dict[str, int] = {}  # for each present trouble
+        self._logged: set[str] = set()  # the present troubles that have had their warning
 
     def note(self, position: int, reply: Reply | None) -> None:
-        """Record a sentinel's reply, or None for a failure, and log what begins or ends."""
+        """Record a sentinel's reply, or None for a failure, and log what has lasted or ended."""
         with self._mutex:
-            if reply is not None:
-                self._replies[position] = reply, now_ns()
-                self._failed.clear()
-            else:
-                self._failed.add(position)
-                if position in self._replies and now_ns() > self._replies[position][1] + ANSWER_TTL_NS:
-                    del self._replies[position]
-            self.rivals = rival_primaries([each for each, _ in self._replies.values()])
-            is_silent = len(self._failed) == len(self._primary.sentinels)
-            records = [self._update(_SILENT, is_silent), self._update(_SPLIT, bool(self.rivals))]
-        for level, text in filter(None, records):
-            log_in_background(level, "%s: %s", self._primary.label, text)
+            now = now_ns()
+            self._failed = set() if reply else self._failed | {position}
+            if reply:
+                self._replies[position] = reply, now
+            elif position in self._replies and now > self._replies[position][1] + ANSWER_TTL_NS:
+                del self._replies[position]
+            self.rivals = rivals = rival_primaries([each for each, _ in self._replies.values()])
 
-    def _update(self, trouble: tuple[str, str], is_present: bool) -> tuple[int, str] | None:
-        """Return the level and the text to log, if a trouble has lasted long enough, or has then ended."""
-        warning, recovery = trouble
-        if not is_present:
-            self._began_ns.pop(trouble, None)
-        is_due = is_present and now_ns() >= self._began_ns.setdefault(trouble, now_ns()) + _WARNING_DELAY_NS
-        if is_due == (trouble in self._logged):
-            return None
-        self._logged ^= {trouble}
-        return (logging.WARNING, warning.format(self.rivals)) if is_due else (logging.INFO, recovery)
+            is_present = {_SILENT: len(self._failed) == len(self._primary.sentinels), _SPLIT: bool(rivals)}
+            self._began_ns = {each: self._began_ns.get(each, now) for each in _ENDS if is_present[each]}
+            due = {each for each, began_ns in self._began_ns.items() if now >= began_ns + _WARNING_DELAY_NS}
+            logged, self._logged = self._logged, due
+        for trouble in logged - due:
+            log_in_background(logging.INFO, "%s: %s", self._primary.label, _ENDS[trouble])
+        for trouble in due - logged:
+            log_in_background(logging.WARNING, "%s: %s", self._primary.label, trouble.format(rivals))

@@ -22,7 +22,7 @@ from redbolt._clients.discovery import log_in_background
 from redbolt._clients.host_lists import Address
 from redbolt._clients.sentinel import Reply, SentinelPrimary, read_address
 from redbolt._clients.sentinel_health import SentinelHealth
-from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Source
+from redbolt._clients.sentinel_state import ANSWER_TTL_NS
 
 __all__ = ["start_listeners", "stop_listeners"]
 
@@ -32,7 +32,7 @@ _POLL_INTERVAL: Final = 1.0
 _PING_INTERVAL_NS: Final = 5_000_000_000  # so that no firewall drops an idle subscription
 _RETRY_INTERVAL_NS: Final = 500_000_000  # from the start of a failed attempt, so no pause follows a timeout
 _GET_ADDRESS: Final = "+sentinel|get-master-addr-by-name"
-_MISSING_PERMISSIONS: Final = (
+_DENIED: Final = (
     "%s: a failover may be noticed late, and until then two clients can hold the same lock. On the sentinels,"
     " grant the ACL user %s"
 )
@@ -43,9 +43,8 @@ class _Listener:
     """A background thread with two connections to one sentinel: for its questions, and for events."""
 
     def __init__(self, primary: SentinelPrimary, sentinel: Address, health: SentinelHealth) -> None:
-        self._health = health
         self.thread = BackgroundThread(self._run, "redbolt-sentinel")
-        self._primary, self._position = primary, primary.sentinels.index(sentinel)
+        self.primary, self._position, self._health = primary, primary.sentinels.index(sentinel), health
         self._queries = primary.connection(sentinel, max_timeout=ANSWER_TTL_NS / 1e9)
         self._events = primary.connection(sentinel, max_timeout=_POLL_INTERVAL)
         self._reply: Reply | None = None  # the last one, if it named the winning address
@@ -54,7 +53,7 @@ class _Listener:
         self._is_stopped = False
 
     def _run(self) -> None:
-        error_guard = ErrorGuard(f"the thread that listens to {self._primary.label}")
+        error_guard = ErrorGuard(f"the thread that listens to {self.primary.label}")
         while not self._is_stopped:
             retry_ns = now_ns() + _RETRY_INTERVAL_NS
             with error_guard, suppress(*_FAULTS):
@@ -62,7 +61,7 @@ class _Listener:
                     self._warn_of_missing_permissions()
                     self._wait_for_event()
                     continue
-            if self._reply is None and len(self._primary.sentinels) == 1:
+            if self._reply is None and len(self.primary.sentinels) == 1:
                 self._queries.disconnect()  # the address may also lead to an up-to-date sentinel
             sleep_until(retry_ns, unless=lambda: self._is_stopped)
         self._queries.disconnect()
@@ -70,19 +69,19 @@ class _Listener:
 
     def _ask(self) -> bool:
         """Report the sentinel's answer to the state. Return whether it names the winning address."""
-        asked_ns, state = now_ns(), self._primary.state
+        asked_ns, state = now_ns(), self.primary.state
         reply, self._reply, current = self._reply, None, state.current
         still_wins = reply and current and reply.answer.address == current.address
         try:
             polled = self._poll() if still_wins else None
-            # Rivals may be one server, whose run ID has changed since the last reply.
-            if reply is None or polled != reply.answer.address or self._health.rivals:
-                reply = self._primary.query(self._queries, _GET_ADDRESS not in self._denied)
+            if reply is None or polled != reply.answer.address:
+                reply = self.primary.query(self._queries, _GET_ADDRESS not in self._denied)
+            elif self._health.rivals:  # they may be one server, which has a new run ID since the last reply
+                reply = reply._replace(run_id=self.primary.query(self._queries).run_id)
         except Exception:
-            if not self._is_stopped:
-                self._health.note(self._position, None)
+            self._health.note(self._position, None)
             raise
-        if state.report(reply.answer, Source(not reply.has_contact, self._position), asked_ns):
+        if state.report(reply.answer, reply.has_contact, self._position, asked_ns):
             self._reply = reply
         self._health.note(self._position, reply)
         return self._reply is not None
@@ -90,7 +89,7 @@ class _Listener:
     def _poll(self) -> Address | None:
         """Ask for the address alone, since the reply that has the epoch describes every service."""
         if _GET_ADDRESS not in self._denied:
-            self._queries.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self._primary.name)
+            self._queries.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.primary.name)
             try:
                 return read_address(self._queries)
             except NoPermissionError:
@@ -122,9 +121,9 @@ class _Listener:
 
     def _warn_of_missing_permissions(self) -> None:
         """Warn once. After the first poll, which follows the subscription, all of them are known."""
-        if self._denied and self._primary.state.claim_warning("permissions"):
+        if self._denied and self.primary.state.claim_warning("permissions"):
             rules = " and ".join(sorted(self._denied, key=lambda rule: (rule.startswith("&"), rule)))
-            log_in_background(logging.WARNING, _MISSING_PERMISSIONS, self._primary.label, rules)
+            log_in_background(logging.WARNING, _DENIED, self.primary.label, rules)
 
     def stop(self) -> None:
         """Tell the thread to end, and interrupt any blocked read."""
@@ -156,10 +155,8 @@ def start_listeners(primary: SentinelPrimary) -> None:
 def stop_listeners(keep: Container[object] = ()) -> None:
     """Stop the listeners of all primaries that are not in ``keep``."""
     stopped = [each for key in list(_listeners) if key[0] not in keep and (each := _listeners.pop(key, None))]
-    for primary in list(_health):
-        if primary not in keep:
-            _health.pop(primary, None)
     for listener in stopped:
+        _health.pop(listener.primary, None)
         listener.stop()
     end_ns = now_ns() + _RETRY_INTERVAL_NS
     for listener in stopped:

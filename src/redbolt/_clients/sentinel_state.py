@@ -10,15 +10,15 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
    wins. They expire because rebuilt sentinels start again at epoch 0.
 4. In a tie, a running process keeps its address, since moving could only lose its leases. New processes must
    choose alike, whatever they hear first: a primary that a sentinel reaches wins, and then the first
-   sentinel. A process is running once a lookup has returned such a primary, while some answer still names it.
+   sentinel. A process is running once a lookup has returned such a primary, and for as long as an answer
+   names its address in no later epoch. So a worker that has slept through a failover is new again.
 5. When the address changes, the state tells the engines, and logs it.
 6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
    one. It waits for all while the winning epoch is below the highest one since the last lookup.
 7. For half a second after a lookup, or a running process's change to that epoch, a lookup does not ask.
 8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
 9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
-   each event and once a second, for the address alone. If that is the same, it repeats its answer, unless
-   `sentinel_health` sees rival primaries.
+   each event and once a second, for the address alone. If that is the same, it repeats its answer.
 10. Otherwise a listener ignores events, and asks twice a second. Behind a single address, it reconnects.
 """
 
@@ -32,7 +32,7 @@ from redbolt._base.clock import now_ns
 from redbolt._clients.discovery import log_new_primary
 from redbolt._clients.host_lists import Address
 
-__all__ = ["ANSWER_TTL_NS", "Answer", "PrimaryState", "Source"]
+__all__ = ["ANSWER_TTL_NS", "Answer", "PrimaryState"]
 
 ANSWER_TTL_NS: Final = 5_000_000_000
 
@@ -42,13 +42,6 @@ class Answer(NamedTuple):
 
     epoch: int
     address: Address
-
-
-class Source(NamedTuple):
-    """Who gave an answer. The smallest source is preferred."""
-
-    has_no_contact: bool  # with the primary that it names
-    position: int  # in the sorted list of sentinels
 
 
 class PrimaryState:
@@ -65,7 +58,7 @@ class PrimaryState:
         self._mutex = real_lock()
         self._label = label
         self._answers: dict[Answer, int] = {}  # when each was last asked for
-        self._sources: dict[Answer, Source] = {}  # the best one of each
+        self._ranks: dict[Answer, tuple[bool, int]] = {}  # of its best sentinel: (no contact, position)
         self._kept: Answer | None = None  # the answer that a running process uses
 
     def after_fork(self) -> None:
@@ -97,23 +90,26 @@ class PrimaryState:
         """Return the winning address. If a sentinel reaches it, the process is running from now on."""
         with self._mutex:
             assert self.current is not None
-            if not self._sources[self.current].has_no_contact:
-                self._kept = self.current
+            has_no_contact, _ = self._ranks[self.current]
+            self._kept = self._kept if has_no_contact else self.current
             return self.current.address
 
-    def report(self, answer: Answer, source: Source, asked_ns: int) -> bool:
-        """Record an answer. Return whether it names the winning address."""
+    def report(self, answer: Answer, has_contact: bool, position: int, asked_ns: int) -> bool:
+        """Record the answer of the sentinel at this position. Return whether it names the winning address."""
         with self._mutex:
             self.asked_ns, self._top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self._top_epoch)
             self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
-            self._sources[answer] = min(source, self._sources.get(answer, source))
+            rank = not has_contact, position
+            self._ranks[answer] = min(rank, self._ranks.get(answer, rank))
             cutoff_ns = self.asked_ns - ANSWER_TTL_NS
             self._answers = {each: at_ns for each, at_ns in self._answers.items() if at_ns > cutoff_ns}
-            self._sources = {each: self._sources[each] for each in self._answers}
+            self._ranks = {each: self._ranks[each] for each in self._answers}
 
-            old, kept = (self.current or answer).address, self._kept_address()
+            old, used = (self.current or answer).address, self._kept
+            named = {each.address for each in self._answers if used and each.epoch <= used.epoch}
+            kept = used.address if used and used.address in named else None  # None in a new process
             self.current = winner = min(
-                self._answers, key=lambda each: (-each.epoch, each.address != kept, self._sources[each])
+                self._answers, key=lambda each: (-each.epoch, each.address != kept, self._ranks[each])
             )
             if kept:
                 self._kept = winner
@@ -124,11 +120,3 @@ class PrimaryState:
             self._on_moved()
             log_new_primary(self._label, [old], [winner.address])
         return answer.address == winner.address
-
-    def _kept_address(self) -> Address | None:
-        """Return the address of a running process. One that has slept through its epoch is new again."""
-        if kept := self._kept:
-            for epoch, address in self._answers:
-                if address == kept.address and epoch <= kept.epoch:
-                    return address
-        return None

@@ -14,13 +14,12 @@ from threading import get_native_id
 from typing import Any, Final
 
 from redbolt._base import process
-from redbolt._base.halt_threads import on_final_exit, sleep_briefly
+from redbolt._base.halt_threads import final_hooks, sleep_briefly
 from redbolt._base.system import register_at_fork
 
 __all__ = ["with_guarded_setup"]
 
 _TIMEOUT_S: Final = 1.0
-
 _builders: dict[Any, int] = {}  # the plain sockets that are being wrapped, and their threads
 _pausers: set[int] = set()  # the threads that fork or exit
 
@@ -55,7 +54,7 @@ def _pause() -> None:
         sleep_briefly()
 
 
-on_final_exit(_pause)
+final_hooks.append(_pause)
 register_at_fork(before=_pause, after_in_parent=lambda: _pausers.discard(get_native_id()))
 process.on_fork(_pausers.clear)
 process.on_fork(_builders.clear)

@@ -14,10 +14,7 @@ from redbolt.node import Node
 
 __all__ = ["REPEATED_PRIMARY", "watch_failovers"]
 
-REPEATED_PRIMARY = (
-    "several URLs of a quorum lead to the same primary, so its locks look taken: put all sentinels into one"
-    " URL, as in sentinel://host1,host2,host3/name"
-)
+REPEATED_PRIMARY = "several URLs lead to one primary, so free locks look taken: put all sentinels in one URL"
 
 
 def watch_failovers(nodes: tuple[Node, ...]) -> None:
@@ -32,9 +29,9 @@ def _engines_of(primary: SentinelPrimary) -> list[Engine]:
 
 
 def _listen(primary: SentinelPrimary) -> None:
-    if any(engine.in_use for engine in _engines_of(primary)):  # not after `redbolt.close`
-        start_listeners(primary)
     for engine in _engines_of(primary):
+        if engine.in_use:  # not after `redbolt.close`
+            start_listeners(primary)
         _warn_of_repeated_primary(engine)
 
 
