@@ -179,7 +179,10 @@ def running_workers(
     workers, callers = [], []
     for number, worker in enumerate(plan.workers):
         habits = enumerate(HABITS[worker.role])
-        own = [Caller(worker, habit, f"{plan.seed}:{worker.role}:{number}:{index}", observer) for index, habit in habits]
+        own = [
+            Caller(worker, habit, f"{plan.seed}:{worker.role}:{number}:{index}", observer)
+            for index, habit in habits
+        ]
         workers.append((worker, [caller.far_end.fileno() for caller in own]))
         callers += own
 

@@ -1,4 +1,4 @@
-"""Workers that start while the sentinels are in trouble, and the server on which each takes its first lock."""
+"""Workers that start while the sentinels are in trouble, and where each takes its first lock."""
 
 from __future__ import annotations
 

@@ -53,7 +53,8 @@ def play(plan: Plan, release: str | None = None) -> Outcome:
     """Run a plan. Only an inconclusive run is repeated, never one with a violation."""
     if release:  # an earlier release is not compiled
         workers, new = (
-            tuple(worker._replace(engine="pure") for worker in group) for group in (plan.workers, plan.newcomers)
+            tuple(worker._replace(engine="pure") for worker in group)
+            for group in (plan.workers, plan.newcomers)
         )
         plan = plan._replace(workers=workers, newcomers=new)
     for _ in range(ATTEMPTS):

@@ -132,7 +132,9 @@ class SentinelGroup:
             self._reconfigure(sentinel, server, epoch)
         for sentinel in self._sentinels:
             if kind == "parallel" or sentinel not in misled:
-                eventually(lambda each=sentinel: self._has_contact(each), STEP_TIMEOUT, "it reaches its server")
+                eventually(
+                    lambda each=sentinel: self._has_contact(each), STEP_TIMEOUT, "it reaches its server"
+                )
 
     def end_disagreement(self, primary: LocalNode) -> None:
         """Give the misled sentinels the right primary, before any failover."""
@@ -147,7 +149,9 @@ class SentinelGroup:
     @contextmanager
     def seen_from(self, zone: int) -> Iterator[None]:
         """Let the sentinel with this number answer before the others."""
-        self._relays.far.update(client_port(each) for each in self._sentinels if each is not self._sentinels[zone])
+        self._relays.far.update(
+            client_port(each) for each in self._sentinels if each is not self._sentinels[zone]
+        )
         try:
             yield
         finally:

@@ -2,16 +2,17 @@
 
 import subprocess
 import sys
+from itertools import product
 
 import pytest
 
-from tests.failovers import runs, verdicts
+from tests.failovers import newcomers, runs, verdicts
 from tests.failovers.agreements import GRACE, Agreement
 from tests.failovers.callers import Call
-from tests.failovers.plans import draw
+from tests.failovers.plans import DISAGREEMENTS, draw
 from tests.support.old_release import ROOT
 
-SEEDS = 2, 10, 14, 22
+SEEDS = 2, 10, 14, 16, 22
 
 
 @pytest.mark.gate
@@ -33,6 +34,27 @@ def test_the_seeds_of_ci_cover_the_guarantee_and_its_limits():
     for feature in "tls", "forked", "gevent":
         assert any(getattr(plan, feature) for plan in plans), feature
     assert any(worker.installed for plan in plans for worker in plan.workers)
+    assert {plan.disagreement for plan in plans if plan.newcomers} >= {"", "parallel"}
+
+
+def test_the_nightly_seeds_draw_each_disagreement_for_each_engine_and_kind_of_caller():
+    plans = list(map(draw, range(1, 201)))
+    drawn = {(plan.disagreement, each.engine, each.api) for plan in plans for each in plan.newcomers}
+    assert drawn == set(product(("", *DISAGREEMENTS), ("native", "pure"), ("threads", "tasks")))
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "kind"),
+    [
+        ([1, 1, 1], None),
+        ([1, 2, 1], "safety"),
+        ([1, "refused", 2], "safety"),
+        ([1, "refused"], "availability"),
+    ],
+)
+def test_new_workers_must_all_lock_on_one_server(outcomes, kind):
+    violation = newcomers.violation(outcomes)
+    assert (violation and violation.partition(":")[0]) == kind
 
 
 def verdict_on(began, stall=(0, 0), action="acquire", result="token", error=None, is_on_primary=True):

@@ -145,7 +145,7 @@ def work(worker: Worker, descriptors: list[int], foreign: list[int]) -> None:
         os.close(descriptor)
     log_as(str(worker))
     if worker.role == "newcomer":
-        # The guarantee is for workers that hear the same sentinels. On a busy machine, 20 ms do not ensure it.
+        # The guarantee is for workers that hear the same sentinels. A busy machine needs over 20 ms.
         importlib.import_module("redbolt._clients.sentinel")._REPLY_GRACE_PERIOD = 2
     if worker.installed:
         os.environ["REDBOLT_ENGINE"] = worker.engine
