@@ -57,7 +57,9 @@ def test_new_workers_must_all_lock_on_one_server(outcomes, kind):
     assert (violation and violation.partition(":")[0]) == kind
 
 
-def verdict_on(began, stall=(0, 0), action="acquire", result="token", error=None, is_on_primary=True):
+def verdict_on(
+    began, stall=(0, 0), action="acquire", result="token", error=None, is_on_primary=True, kill=()
+):
     """Judge a call of a tenth of a second, under an agreement from 10 to 20."""
     agreement = Agreement(None, failovers=1, is_obscured=False, grace=GRACE, since=10, until=20)
     call = Call(action, began, began + 0.1, agreement, result, error, 0, is_on_primary)
@@ -65,7 +67,7 @@ def verdict_on(began, stall=(0, 0), action="acquire", result="token", error=None
     def stalled(start, end):
         return max(0, min(end, stall[1]) - max(start, stall[0]))
 
-    if not verdicts.is_judged(call, stalled, []):
+    if not verdicts.is_judged(call, stalled, kill):
         return "not judged"
     return getattr(verdicts.violation(call), "kind", "kept")
 
@@ -83,12 +85,15 @@ def verdict_on(began, stall=(0, 0), action="acquire", result="token", error=None
         ({"began": 14.0, "is_on_primary": False, "action": "hold"}, "not judged"),
         ({"began": 15.0, "is_on_primary": False, "action": "hold"}, "safety"),
         ({"began": 15.0, "result": None}, "availability"),
+        ({"began": 15.0, "result": None, "kill": (15.05, 15.06)}, "not judged"),
+        ({"began": 15.0, "result": None, "kill": (14.95, 14.99)}, "availability"),
+        ({"began": 15.0, "is_on_primary": False, "kill": (15.05, 15.06)}, "safety"),
         ({"began": 15.0, "result": None, "action": "release"}, "kept"),
         ({"began": 15.0, "result": None, "action": "release", "error": "LockLost"}, "availability"),
         ({"began": 15.0, "result": None, "error": "NodesUnavailable", "stall": (14.5, 15)}, "not judged"),
     ],
 )
-def test_only_the_grace_period_and_stalls_excuse_a_call(call, verdict):
+def test_only_the_grace_period_stalls_and_killed_connections_excuse_a_call(call, verdict):
     assert verdict_on(**call) == verdict
 
 

@@ -48,6 +48,9 @@ def is_judged(call: Call, stalled: Stalled, disconnects: list[float]) -> bool:
         return call.action == "release" or call.is_on_primary is not None
     if call.action == "release" and any(call.began - 0.1 <= at <= call.ended for at in disconnects):
         return False  # a release whose reply is lost may be unconfirmed
+    kills = zip(disconnects[::2], disconnects[1::2], strict=False)  # when each began and ended
+    if call.action == "acquire" and any(call.began <= end and start <= call.ended for start, end in kills):
+        return False  # a single attempt fails if its connection is closed under it
     # A server that has timed out is skipped for a while, so a stall just before the call counts too.
     return max(call.queued, stalled(call.began - NODE_TIMEOUT, call.ended)) < MAX_STALL
 
