@@ -46,6 +46,23 @@ def test_process_that_found_only_an_unreached_primary_leaves_it_for_a_live_one(s
     eventually(lambda: other.announce() or lock.locked())
 
 
+def test_process_that_started_before_the_sentinels_reached_its_primary_is_running_afterwards(service, clock):
+    first, _, last = service.sentinels
+    for sentinel in service.sentinels:
+        sentinel.run_id = ""
+    lock = service.lock_on_old()
+    for sentinel in service.sentinels:
+        sentinel.wait_until_heard()
+    last.run_id = None
+    for _ in range(2):
+        last.wait_until_heard()
+
+    first.run_id = None
+    first.fail_over(service.new, epoch=1)
+    first.wait_until_heard(lambda: (last.announce(), first.announce(), clock(0.05)))
+    assert not lock.locked()
+
+
 @pytest.mark.parametrize("flags", ["master", "s_down,master"])
 def test_running_process_keeps_its_address_against_the_first_sentinel(service, clock, flags):
     first, second, last = service.sentinels

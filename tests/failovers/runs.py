@@ -104,7 +104,7 @@ class Run:
             late = plan._replace(workers=plan.newcomers, forked=False)
             workers = running_workers(late, settings, self._observer, self._log, self._release)
             self._newcomers = stack.enter_context(workers)
-        if plan.disagreement:  # a worker is running only once it has found a primary that a sentinel reaches
+        if plan.disagreement:  # a worker is running only once a sentinel has reached its primary
             self._deployment.wait_until_ready()
         workers = running_workers(plan, settings, self._observer, self._log, self._release)
         self._callers = stack.enter_context(workers)

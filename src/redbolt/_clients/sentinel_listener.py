@@ -74,7 +74,7 @@ class _Listener:
         still_wins = reply and current and reply.answer.address == current.address
         try:
             polled = self._poll() if still_wins else None
-            if reply is None or polled != reply.answer.address:
+            if reply is None or polled != reply.answer.address or not reply.has_contact:
                 reply = self.primary.query(self._queries, _GET_ADDRESS not in self._denied)
             elif self._health.rivals:  # they may be one server, which has a new run ID since the last reply
                 reply = reply._replace(run_id=self.primary.query(self._queries).run_id)

@@ -10,15 +10,15 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
    wins. They expire because rebuilt sentinels start again at epoch 0.
 4. In a tie, a running process keeps its address, since moving could only lose its leases. New processes must
    choose alike, whatever they hear first: a primary that a sentinel reaches wins, and then the first
-   sentinel. A process is running once a lookup has returned such a primary, and for as long as an answer
-   names its address in no later epoch. So a worker that has slept through a failover is new again.
+   sentinel. A process is running once a sentinel has reached the primary that it uses, and for as long as
+   an answer names that address in no later epoch. So a worker that has slept through a failover is new again.
 5. When the address changes, the state tells the engines, and logs it.
 6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
    one. It waits for all while the winning epoch is below the highest one since the last lookup.
 7. For half a second after a lookup, or a running process's change to that epoch, a lookup does not ask.
 8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
 9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
-   each event and once a second, for the address alone. If that is the same, it repeats its answer.
+   each event and once a second, for the address alone. If that is the same and was reached, it repeats itself.
 10. Otherwise a listener ignores events, and asks twice a second. Behind a single address, it reconnects.
 """
 
@@ -59,6 +59,7 @@ class PrimaryState:
         self._label = label
         self._answers: dict[Answer, int] = {}  # when each was last asked for
         self._ranks: dict[Answer, tuple[bool, int]] = {}  # of its best sentinel: (no contact, position)
+        self._used: Answer | None = None  # the result of the last lookup
         self._kept: Answer | None = None  # the answer that a running process uses
 
     def after_fork(self) -> None:
@@ -87,30 +88,32 @@ class PrimaryState:
                 self.settled_ns, self._top_epoch = now_ns(), self.current.epoch
 
     def use(self) -> Address:
-        """Return the winning address. If a sentinel reaches it, the process is running from now on."""
+        """Return the winning address, as the result of a lookup."""
         with self._mutex:
             assert self.current is not None
-            has_no_contact, _ = self._ranks[self.current]
-            self._kept = self._kept if has_no_contact else self.current
+            self._used = self.current
             return self.current.address
 
     def report(self, answer: Answer, has_contact: bool, position: int, asked_ns: int) -> bool:
         """Record the answer of the sentinel at this position. Return whether it names the winning address."""
         with self._mutex:
+            if self._used and self._used == self.current and not self._ranks[self._used][0]:
+                self._kept = self._used  # a sentinel has reached it, so the process is running
+
             self.asked_ns, self._top_epoch = max(asked_ns, self.asked_ns), max(answer.epoch, self._top_epoch)
-            self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
             rank = not has_contact, position
             self._ranks[answer] = min(rank, self._ranks.get(answer, rank))
+            self._answers[answer] = max(asked_ns, self._answers.get(answer, 0))
             cutoff_ns = self.asked_ns - ANSWER_TTL_NS
             self._answers = {each: at_ns for each, at_ns in self._answers.items() if at_ns > cutoff_ns}
-            self._ranks = {each: self._ranks[each] for each in self._answers}
 
-            old, used = (self.current or answer).address, self._kept
-            named = {each.address for each in self._answers if used and each.epoch <= used.epoch}
-            kept = used.address if used and used.address in named else None  # None in a new process
+            old, last = (self.current or answer).address, self._kept
+            named = {each.address for each in self._answers if last and each.epoch <= last.epoch}
+            kept = last.address if last and last.address in named else None  # None in a new process
             self.current = winner = min(
                 self._answers, key=lambda each: (-each.epoch, each.address != kept, self._ranks[each])
             )
+            self._ranks = {each: self._ranks[each] for each in self._answers}
             if kept:
                 self._kept = winner
             if winner.address != old:  # at a start or after a pause, a sentinel may merely have been first
