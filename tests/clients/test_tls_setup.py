@@ -15,7 +15,7 @@ from tests.support.clients import eventually
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 
 PROGRAM = """
-import os, ssl, sys, threading, time, redbolt
+import os, socket, ssl, sys, threading, time, redbolt
 url, engine, ending, seconds = sys.argv[1:]
 building, create = threading.Event(), ssl.create_default_context
 
@@ -26,6 +26,13 @@ def create_slowly(*arguments, **options):
     os.write(1, b")")
     return create(*arguments, **options)
 
+def is_connected(descriptor):
+    try:
+        with socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as sock:
+            return url.endswith(f":{sock.getpeername()[1:2][0]}")
+    except (OSError, IndexError):
+        return False
+
 lock = redbolt.Lock(url, "name", engine=engine, node_timeout=0.01)
 ssl.create_default_context = create_slowly
 try:
@@ -33,7 +40,11 @@ try:
 except redbolt.NodesUnavailable:
     building.wait()
 if ending == "fork":
-    os.fork()
+    if os.fork():
+        ssl.create_default_context = create  # the parent's threads go on
+        os.wait()
+    elif url.startswith("rediss:") and float(seconds) < 1:
+        os.write(1, b"inherited" * any(map(is_connected, range(3, 64))))
     os._exit(0)
 """
 
@@ -45,7 +56,10 @@ def silent_port():
 
 
 def marks_of(url, engine, ending, seconds):
-    """Return "(" for each context that the program has begun, and ")" for each that it has built."""
+    """Return "(" for each context that the program has begun, and ")" for each that it has built.
+
+    "inherited" follows if a forked child has kept a connection of the pure engine.
+    """
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM, url, engine, ending, str(seconds)]
     return subprocess.check_output(command, text=True, timeout=60)
 

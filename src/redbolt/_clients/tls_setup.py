@@ -17,7 +17,7 @@ from redbolt._base import process
 from redbolt._base.halt_threads import final_hooks, sleep_briefly
 from redbolt._base.system import register_at_fork
 
-__all__ = ["with_guarded_setup"]
+__all__ = ["pause_tls_setup", "with_guarded_setup"]
 
 _TIMEOUT_S: Final = 1.0
 _builders: dict[Any, int] = {}  # the plain sockets that are being wrapped, and their threads
@@ -44,9 +44,11 @@ def _wrap(reference: weakref.ref[Any], sock: Any) -> Any:
         _builders.pop(sock, None)
 
 
-def _pause() -> None:
+def pause_tls_setup() -> None:
     """Let no other thread begin a context, and wait for those that have begun one."""
-    _pausers.add(thread := get_native_id())
+    if (thread := get_native_id()) in _pausers:
+        return
+    _pausers.add(thread)
     end = time.monotonic() + _TIMEOUT_S
     while time.monotonic() < end:
         if all(builder == thread or sock.fileno() < 0 for sock, builder in _builders.copy().items()):
@@ -54,7 +56,7 @@ def _pause() -> None:
         sleep_briefly()
 
 
-final_hooks.append(_pause)
-register_at_fork(before=_pause, after_in_parent=lambda: _pausers.discard(get_native_id()))
+final_hooks.append(pause_tls_setup)
+register_at_fork(before=pause_tls_setup, after_in_parent=lambda: _pausers.discard(get_native_id()))
 process.on_fork(_pausers.clear)
 process.on_fork(_builders.clear)

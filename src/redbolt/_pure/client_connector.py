@@ -26,6 +26,7 @@ from redbolt._base.interpreter import current_frames
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
 from redbolt._base.weak import copy_members
 from redbolt._clients.dialer import Dialer
+from redbolt._clients.tls_setup import pause_tls_setup
 from redbolt._pure.connection_opener import enable_keepalive, is_self_connected
 from redbolt._pure.tls import TlsSocket
 from redbolt.node import Node
@@ -251,6 +252,7 @@ def _before_fork() -> None:
     """Collect the sockets that helper threads are still connecting, so that a forked child can close them.
     They are reachable only through those threads' stack frames.
     """
+    pause_tls_setup()  # first, since a TLS socket replaces the plain one meanwhile
     connectors = copy_members(_connectors)
     attempts = [
         attempt
