@@ -4,8 +4,11 @@ import json
 import logging
 
 import pytest
+import redis
+from click.testing import CliRunner
 
 import redbolt
+from redbolt._cli.commands import cli
 from tests.support.clients import eventually
 from tests.support.command_line import invoke
 from tests.support.scripted_sentinels import GET_ADDRESS, ScriptedSentinel, scripted_service  # noqa: F401
@@ -172,3 +175,19 @@ def test_quorum_of_one_primarys_sentinels_is_reported(sentinels, valkeys, make, 
     status, text, _ = doctor(*urls)
     assert (status, TWICE in text) == (is_one_primary, is_one_primary)
     assert caplog.text.count(TWICE) == is_one_primary
+
+
+def test_variable_may_have_spaces_in_a_list_of_hosts_and_between_urls(sentinels, valkeys):
+    urls = [url_of(*sentinels).replace(",", ", "), valkeys[1].url, address(valkeys[2])]
+    result = CliRunner(env={"REDBOLT_NODE": f" {'  '.join(urls)}\n"}).invoke(cli, ["doctor", "--json"])
+    assert [node["node"] for node in json.loads(result.stdout)["nodes"]] == list(
+        map(address, list(valkeys)[:3])
+    )
+
+
+def test_failure_of_a_sentinel_that_a_client_lists_twice_is_logged(service, make, clock, caplog):
+    sentinel = service.sentinels[0]
+    manager = redis.Sentinel([(sentinel.host, sentinel.port)] * 2, socket_timeout=30)
+    assert not make(manager.master_for(service.name)).locked()
+    sentinel.errors = FAILURES
+    eventually(lambda: sentinel.announce() or clock(0.5) or SILENT in caplog.text)

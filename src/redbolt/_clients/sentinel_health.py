@@ -40,7 +40,7 @@ class SentinelHealth:
                 del self._replies[position]
             self.rivals = rivals = rival_primaries([each for each, _ in self._replies.values()])
 
-            is_present = {_SILENT: len(self._failed) == len(self._primary.sentinels), _SPLIT: bool(rivals)}
+            is_present = {_SILENT: len(self._failed) == len({*self._primary.sentinels}), _SPLIT: rivals}
             self._began_ns = {each: self._began_ns.get(each, now) for each in _ENDS if is_present[each]}
             due = {each for each, began_ns in self._began_ns.items() if now >= began_ns + _WARNING_DELAY_NS}
             logged, self._logged = self._logged, due
