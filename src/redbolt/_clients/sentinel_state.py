@@ -16,9 +16,9 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
 6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
    one. It waits for all while the winning epoch is below the highest one since the last lookup.
 7. For half a second after a lookup, or a running process's change to that epoch, a lookup does not ask.
-8. A lookup fails without an answer whose primary is up, unless all its requests failed and one is recent.
+8. A lookup needs a primary that is up. If no sentinel responds, an answer of the last five seconds will do.
 9. From the first lookup with an answer, each sentinel has a listener. While its answer wins, it asks after
-   each event and once a second, for the address alone. If that is the same and was reached, it repeats itself.
+   each event and once a second, for the address alone. It asks in full if that is new or not yet reached.
 10. Otherwise a listener ignores events, and asks twice a second. Behind a single address, it reconnects.
 """
 
