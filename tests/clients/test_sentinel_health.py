@@ -188,6 +188,6 @@ def test_variable_may_have_spaces_in_a_list_of_hosts_and_between_urls(sentinels,
 def test_failure_of_a_sentinel_that_a_client_lists_twice_is_logged(service, make, clock, caplog):
     sentinel = service.sentinels[0]
     manager = redis.Sentinel([(sentinel.host, sentinel.port)] * 2, socket_timeout=30)
-    assert not make(manager.master_for(service.name)).locked()
+    assert not make([manager.master_for(service.name)]).locked()
     sentinel.errors = FAILURES
     eventually(lambda: sentinel.announce() or clock(0.5) or SILENT in caplog.text)
