@@ -16,6 +16,7 @@ from redbolt import LockLost
 from redbolt._base.clock import now_ns
 from redbolt._holders import idle_blocks
 from tests.conformance.cases import block_rule
+from tests.conformance.lock_types import transaction
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import wake_sql_renewal
 from tests.conformance.test_features import members
@@ -350,6 +351,65 @@ def test_provider_that_yields_once_keeps_its_lock_however_its_first_task_ends(sc
             await consumer.finish()
 
     run_each(scenario, program, PROGRAMS // 3)
+
+
+async def enter_in_style(lock, style):
+    """A generator that acquires the lock in this style of call."""
+    if style in ("acquire", "acquire in a task"):
+        await (lock.acquire() if style == "acquire" else asyncio.ensure_future(lock.acquire()))
+        yield
+        return
+    blocks = {
+        "async with": lambda: lock,
+        "guard": lambda: lock.guard(),
+        "transaction": lambda: transaction(lock),
+    }
+    async with blocks.get(style, lambda: wrapper(lock, style))():
+        yield
+
+
+@block_rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
+def test_task_that_dies_of_a_generators_failed_acquire_stops_renewing_its_other_lock(scenario, clock, caplog):
+    """The task and its exception stay alive, and with them the frames of the failed call."""
+    styles = [*STYLES, "acquire in a task", *["guard"] * ("guard" in scenario.type.features)]
+    styles += ["transaction"] * (scenario.type.name == "Lock" and "extend" in scenario.type.features)
+    order = iter(random.Random(f"{SEED} {scenario.type.name}").sample(styles, len(styles)))
+
+    async def program(chance):
+        style, is_managed, is_cancelled = next(order), chance.random() < 0.5, chance.random() < 0.5
+        stream, name = Stream(scenario, clock, caplog, chance), f"{scenario.name}:{style}"
+        other, has_first = scenario.lock(name), asyncio.Event()
+
+        async def job():
+            first = scenario.lock(f"{name}:first")
+            assert await first.acquire()
+            stream.note_leases(first)
+            has_first.set()
+            async with asyncio.timeout(None if is_cancelled else 0.01):
+                if is_managed:
+                    await asynccontextmanager(enter_in_style)(scenario.lock(name), style).__aenter__()
+                else:
+                    await anext(enter_in_style(scenario.lock(name), style))
+
+        assert await stream.first.do(other.acquire)
+        task = asyncio.create_task(job())
+        await has_first.wait()
+        if is_cancelled:
+            task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled() or isinstance(task.exception(), TimeoutError)
+        await stream.first.do(other.release)
+
+        for _ in range(4):
+            await stream.let_a_renewal_pass()
+        await asyncio.to_thread(scenario.servers.wait_for_writes)
+        clock(30)
+        assert max(stream.seconds_left()) <= 0, f"still renewed: {style}, {is_managed=}, {is_cancelled=}"
+        for consumer in stream.consumers:
+            await consumer.finish()
+        caplog.clear()
+
+    run_each(scenario, program, len(styles))
 
 
 @block_rule(applies_to=is_exclusive, callers=["tasks"])
