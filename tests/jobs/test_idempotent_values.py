@@ -3,14 +3,15 @@
 import asyncio
 import json
 import pickle
-from dataclasses import dataclass, field, make_dataclass
+import sys
+from dataclasses import dataclass, field, fields, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
 from functools import partial
 from ipaddress import ip_address, ip_interface
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -146,6 +147,24 @@ def test_nan_beside_a_valid_id_is_accepted(name):
 def test_name_that_merely_has_the_letters_of_nan_is_accepted(name, expected):
     row = {"id": 7, "mail": "hernan@a.b", "discount": float("nan")}
     assert name_maker(name, lambda row: 0, needs_ids=True)((row,), {}) == expected
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_class_named_in_inner_code_stands_in_only_for_one_that_has_moved(decorator, monkeypatch, has_moved):
+    gateway = ModuleType("gateway")
+    namesake = make_dataclass("Line", [field.name for field in fields(Line)])
+    namesake.__module__ = "gateway"
+    monkeypatch.setitem(sys.modules, "gateway", gateway)
+    if not has_moved:
+        gateway.Line = namesake
+    results = [namesake(*range(len(fields(Line))))]
+
+    @decorator(name="pay:{order}")
+    def pay(order):
+        assert not any(map(lambda each: isinstance(each, Line), results))  # noqa: C417
+        return results[0]
+
+    assert type(pay(1)) is type(pay(1)) is (Line if has_moved else dict)
 
 
 def test_class_named_only_in_inner_code_is_restored(decorator):
