@@ -1,5 +1,6 @@
 """A refusal ends no leader loop. Only a candidate that the servers have never answered raises it."""
 
+import logging
 import threading
 import uuid
 from contextlib import closing, contextmanager, suppress
@@ -15,6 +16,7 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 import redbolt
 import redbolt.election
 import redbolt.zookeeper
+from redbolt._jobs.leader import LeaderBase
 from tests.jobs.test_step_down import TIMEOUT, call, election
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql
@@ -211,6 +213,50 @@ def test_recipe_outlasts_refusals_at_the_start_and_later(backend, refused, backg
         candidates[0].close()
         candidates[0]._thread.join(TIMEOUT)
     loop.result(TIMEOUT)
+
+
+@pytest.fixture
+def events():
+    seen = []
+    end = redbolt.observe(lambda event: seen.append(event.what))
+    yield seen
+    end()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("backend", [on_valkey], indirect=True)
+def test_outage_at_the_start_is_logged_like_a_waiters(election, proxy, events, caplog, monkeypatch):
+    caplog.set_level(logging.INFO, "redbolt")
+    monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 0)
+    failures, note_failure = [], LeaderBase._note_failure
+    monkeypatch.setattr(LeaderBase, "_note_failure", lambda *call: failures.append(note_failure(*call)))
+
+    async def scenario(add_candidate):
+        proxy.refuse()
+        candidate = await add_candidate(client=proxy.url)
+        await eventually_async(lambda: len(failures) > 3, TIMEOUT)
+        proxy.accept()
+        assert await call(candidate.wait, TIMEOUT)
+        assert events == ["acquired"]
+
+    election(scenario)
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+    assert "available again" in caplog.messages[1]
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("backend", [on_valkey], indirect=True)
+def test_standby_counts_no_refusal_but_a_wrong_setup_counts(election, backend, valkey, events):
+    async def scenario(add_candidate):
+        with backend.refusing():
+            raw(valkey, "SET", backend.name, "another leader", "PX", 600_000)
+            standby = await add_candidate()
+            with pytest.raises(redbolt.SetupError):
+                await call(standby.wait, TIMEOUT)
+        await eventually_async(lambda: raw(valkey, "EXISTS", f"redbolt_queue:{{{backend.name}}}"), TIMEOUT)
+        assert set(events) == {"failed"}
+
+    election(scenario)
 
 
 def test_brief_outage_at_the_start_is_not_logged(proxy, caplog, monkeypatch):
