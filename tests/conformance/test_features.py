@@ -294,3 +294,19 @@ def test_loss_that_held_shows_is_logged_and_counted_once(scenario, clock, caplog
         assert len(logged) == events.count("lost") == len(members(lock))
         with suppress(LockNotOwned):
             holder.do(lock.release)
+
+
+@rule("keys", features={"on_lost"})
+def test_loss_that_an_observer_reads_from_held_is_counted_once(scenario, clock, request):
+    lock, other, events = scenario.lock(scenario.name), scenario.lock(f"{scenario.name}+"), []
+    request.addfinalizer(redbolt.observe(lambda event: events.append((event.what, lock.held))))
+    with scenario.caller() as holder:
+        assert holder.do(lock.acquire)
+        lose_all_locks(scenario, clock)
+        eventually(lambda: holder.do(lambda: all(each.lost for each in members(lock))))
+        assert holder.do(other.acquire)
+        holder.do(other.release)
+        assert ("released", False) in events
+        with pytest.raises(LockLost):
+            holder.do(lock.release)
+    assert events.count(("lost", False)) == len(members(lock))
