@@ -111,9 +111,10 @@ def test_validity_of_a_fraction_of_a_second_is_renewed(one_node_engine, lease):
         assert not renewal.lost
 
 
-def test_capped_validity_is_renewed_once_in_each_third(one_node_engine, clock):
+@pytest.mark.parametrize("max_hold", [None, HOUR])
+def test_capped_validity_is_renewed_once_in_each_third(one_node_engine, clock, max_hold):
     """An unanswered short extension caps each later validity, which is then far shorter than the TTL."""
-    lease = acquire_and_renew(one_node_engine, lease=100 * HOUR, limit=NODE_TIMEOUT)
+    lease = acquire_and_renew(one_node_engine, lease=100 * HOUR, limit=NODE_TIMEOUT, held=max_hold)
     lease.renewal.note_unanswered(SHORT * SECOND_NS)
     lease.renewal.shorten(now_ns() + SHORT * SECOND_NS)
     for times in range(1, 4):
