@@ -212,3 +212,14 @@ def test_old_primary_is_left_even_if_the_name_of_the_new_one_does_not_resolve(
     run_scenario, two_urls, api, answer
 ):
     run_scenario("unresolved_primary", api=api, old=two_urls[0], new=two_urls[1], answer=answer)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_lock_works_under_a_mock_of_getaddrinfo_with_other_parameter_names(valkey, make, monkeypatch, host):
+    real = socket.getaddrinfo
+
+    def lookup(host, port, family=0, socktype=0, proto=0, flags=0):
+        return real(host, port, family, socktype, proto, flags)
+
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+    assert not make(f"redis://{host}:{valkey.port}").locked()
