@@ -36,3 +36,18 @@ def test_other_spaces_do_not_warn(caplog):
     assert ("ca", "/ca.pem") in read_address("zks://127.0.0.1:1?ca=/ca.pem ").settings
     assert ("keyfile_password", "a ") in read_address("zks://127.0.0.1:1?keyfile_password=a ").settings
     assert caplog.messages == []
+
+
+def test_path_after_each_host_stays_and_warns_once(caplog):
+    url = "zk://one/shop,two/shop"
+    assert read_address(url).chroot == read_address(url).chroot == "/shop,two/shop"
+    (message,) = caplog.messages
+    assert "has a comma" in message
+
+
+@pytest.mark.parametrize(
+    "url", ["zk://one,two/shop", "zk://one/a%2Cb", "zk://ann:a,b@one/shop", "zks://one/shop?ca=/a,b.pem"]
+)
+def test_other_commas_do_not_warn(url, caplog):
+    read_address(url)
+    assert caplog.messages == []
