@@ -111,6 +111,13 @@ def test_fastapi_recipe_loses_no_update_under_load(recipe, valkey, endpoint):
     assert run_count(valkey) == REQUESTS
 
 
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("endpoint", ["async def pay", "def pay"])
+def test_endpoint_of_the_fastapi_recipe_sees_that_its_lock_is_held(recipe, endpoint):
+    app = load(recipe('return {"paid"', "assert lock.held").replace("async def pay", endpoint))["app"]
+    asyncio.run(pay_all("http://127.0.0.1", httpx.ASGITransport(app)))
+
+
 @pytest.fixture
 def ticket_shop(valkey, monkeypatch):
     """``ticket_shop(requests)`` sends each (method, path) to all workers at once, and returns the
