@@ -66,10 +66,12 @@ def test_process_that_started_before_the_sentinels_reached_its_primary_is_runnin
 @pytest.mark.parametrize("flags", ["master", "s_down,master"])
 def test_running_process_keeps_its_address_against_the_first_sentinel(service, clock, flags):
     first, second, last = service.sentinels
+    first.errors = second.errors = {"MASTERS": "ERR not ready"}
     lock = service.lock_on_old()
     last.flags = flags
     for sentinel in first, second:
-        sentinel.fail_over(service.new, epoch=1)
+        sentinel.name_primary(service.new, 1)
+        sentinel.errors = {}
         sentinel.wait_until_heard(lambda: (last.announce(), first.announce(), clock(0.05)))
     assert not lock.locked()
 

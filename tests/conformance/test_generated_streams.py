@@ -368,11 +368,14 @@ async def enter_in_style(lock, style):
         yield
 
 
-@block_rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
+@block_rule("redis", is_exclusive, features={"renewal"}, callers=["tasks"])
 def test_task_that_dies_of_a_generators_failed_acquire_stops_renewing_its_other_lock(scenario, clock, caplog):
-    """The task and its exception stay alive, and with them the frames of the failed call."""
+    """The task and its exception stay alive, and with them the frames of the failed call.
+
+    On other backends, a task's end never ends its locks.
+    """
     styles = [*STYLES, "acquire in a task", *["guard"] * ("guard" in scenario.type.features)]
-    styles += ["transaction"] * (scenario.type.name == "Lock" and "extend" in scenario.type.features)
+    styles += ["transaction"] * (scenario.type.name == "Lock")
     order = iter(random.Random(f"{SEED} {scenario.type.name}").sample(styles, len(styles)))
 
     async def program(chance):
@@ -402,8 +405,6 @@ def test_task_that_dies_of_a_generators_failed_acquire_stops_renewing_its_other_
 
         for _ in range(4):
             await stream.let_a_renewal_pass()
-        await asyncio.to_thread(scenario.servers.wait_for_writes)
-        clock(30)
         assert max(stream.seconds_left()) <= 0, f"still renewed: {style}, {is_managed=}, {is_cancelled=}"
         for consumer in stream.consumers:
             await consumer.finish()
