@@ -223,9 +223,12 @@ def events():
     end()
 
 
-@pytest.mark.gate
+@pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("backend", [on_valkey], indirect=True)
-def test_outage_at_the_start_is_logged_like_a_waiters(election, proxy, events, caplog, monkeypatch):
+@pytest.mark.parametrize("minutes", [0, 1])
+def test_outage_at_the_start_is_logged_like_a_waiters(
+    election, proxy, events, clock, caplog, monkeypatch, minutes
+):
     caplog.set_level(logging.INFO, "redbolt")
     monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 0)
     failures, note_failure = [], LeaderBase._note_failure
@@ -235,13 +238,15 @@ def test_outage_at_the_start_is_logged_like_a_waiters(election, proxy, events, c
         proxy.refuse()
         candidate = await add_candidate(client=proxy.url)
         await eventually_async(lambda: len(failures) > 3, TIMEOUT)
+        clock(60 * minutes)
+        await eventually_async(lambda: len(caplog.records) > minutes, TIMEOUT)
         proxy.accept()
         assert await call(candidate.wait, TIMEOUT)
-        assert events == ["acquired"]
+        assert events == ["failed"] * minutes + ["acquired"]
 
     election(scenario)
-    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
-    assert "available again" in caplog.messages[1]
+    assert [record.levelname for record in caplog.records] == ["WARNING"] * (1 + minutes) + ["INFO"]
+    assert "available again" in caplog.messages[-1]
 
 
 @pytest.mark.gate

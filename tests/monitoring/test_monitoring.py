@@ -552,3 +552,14 @@ def test_histogram_quantile_returns_the_upper_bound_of_its_bucket() -> None:
     assert times.count == 5
     assert [times.quantile(share) for share in (0.2, 0.5, 0.8, 1)] == [0.0001, 0.0005, 10, float("inf")]
     assert Histogram().quantile(0.5) == 0.0001
+
+
+def test_refusal_of_an_unhashable_subclass_is_reported(valkey, engine_kind, request):
+    class Unhashable(redbolt.Lock):
+        __hash__ = None
+
+    seen = []
+    request.addfinalizer(redbolt.observe(lambda event: seen.append(event.what)))
+    raw(valkey, "SET", "name", "other")
+    assert not Unhashable(valkey.url, "name", engine=engine_kind).acquire(blocking=False)
+    assert seen == ["refused"]
