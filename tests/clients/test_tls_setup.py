@@ -10,6 +10,9 @@ import pytest
 import redis
 
 from redbolt._clients import tls_setup
+from redbolt._clients.dialer import Dialer
+from redbolt._clients.pinned import PinnedConnection
+from redbolt._clients.verify_flags import FlagsConnection
 from tests.support.clients import eventually
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
@@ -97,3 +100,16 @@ def test_fork_does_not_wait_for_a_handshake(monkeypatch, background):
             os.waitpid(child, 0)
             assert not slept.is_set()
         eventually(connecting.done)
+
+
+@pytest.mark.parametrize("connection_class", [FlagsConnection, PinnedConnection])
+def test_own_connection_classes_build_their_contexts_under_the_guard(
+    silent_port, monkeypatch, connection_class
+):
+    def create_context(**options):
+        raise LookupError(len(tls_setup._builders))
+
+    monkeypatch.setattr("ssl.create_default_context", create_context)
+    connection = Dialer(connection_class, (("host", "127.0.0.1"), ("port", silent_port)), "TLS").make()
+    with pytest.raises(LookupError, match="1"):
+        connection._connect()
