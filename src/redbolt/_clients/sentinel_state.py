@@ -11,7 +11,7 @@ by lookups (`sentinel`) and listeners (`sentinel_listener`). An event only bring
 4. In a tie, a running process keeps its address, since moving could only lose its leases. New processes must
    choose alike, whatever they hear first: a primary that a sentinel reaches wins, and then the first
    sentinel. A process is running once a sentinel has reached the primary that it uses, and for as long as
-   an answer names that address in no later epoch. A fork inherits this, but sleeping through a failover ends it.
+   an answer names that address in no later epoch. Forks inherit this, unless they sleep through a failover.
 5. When the address changes, the state tells the engines, and logs it.
 6. A lookup asks all sentinels at once. After an answer whose primary is up, it waits 20 ms for each further
    one. It waits for all while the winning epoch is below the highest one since the last lookup.
