@@ -39,30 +39,30 @@ cpdef inline int verdict(int yes, int no, int still_open, int nodes, int quorum)
 
 
 cpdef inline int64_t validity_end_ns(int64_t started_ns, int64_t lease_ms, int64_t drift_ns) noexcept nogil:
-    return started_ns + lease_ms * 1_000_000 - drift_ns
+    return started_ns + lease_ms * MS - drift_ns
 
 
 cpdef inline int64_t renewal_due_ns(int64_t ends_ns, int64_t lease_ms) noexcept nogil:
-    return ends_ns - lease_ms * 2_000_000 // 3
+    return ends_ns - lease_ms * MS * 2 // 3
 
 
 cpdef inline int64_t renewal_ttl_ms(
     int64_t now_ns, int64_t lease_ms, int64_t drift_ns, int64_t until_ns
 ) noexcept nogil:
-    if until_ns - now_ns >= lease_ms * 1_000_000:  # return early, because the sum below could overflow
+    if until_ns - now_ns >= lease_ms * MS:  # return early, because the sum below could overflow
         return lease_ms
-    return min(lease_ms, (until_ns - now_ns + drift_ns) // 1_000_000)
+    return min(lease_ms, (until_ns - now_ns + drift_ns) // MS)
 
 
 cpdef inline int64_t renewal_deadline_ns(
     int64_t valid_until_ns, int64_t lease_ms, EncodedTimeout node_timeout_ns
 ) noexcept nogil:
-    return valid_until_ns - min(node_timeout_ns, lease_ms * 125_000)
+    return valid_until_ns - min(node_timeout_ns, lease_ms * MS // 8)
 
 
 cpdef inline int64_t renewal_backoff_ns(int failures, int64_t lease_ms) noexcept nogil:
-    cdef int64_t doubled = <int64_t>10_000_000 << min(failures, 10)
-    return min(doubled, min(<int64_t>1_000_000_000, lease_ms * 100_000))
+    cdef int64_t doubled = <int64_t>(10 * MS) << min(failures, 10)
+    return min(doubled, min(<int64_t>1000 * MS, lease_ms * MS // 10))
 
 
 cdef struct ErrorRow:              # a row of redbolt._redis.server_errors.ERROR_TABLE
