@@ -1,7 +1,9 @@
 """A refusal ends no leader loop. Only a candidate that the servers have never answered raises it."""
 
 import logging
+import re
 import threading
+import time
 import uuid
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -20,7 +22,7 @@ from redbolt._jobs.leader import LeaderBase
 from tests.jobs.test_step_down import TIMEOUT, call, election
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql
-from tests.support.docs import block_with
+from tests.support.docs import ROOT, block_with
 from tests.support.event_loops import eventually_async
 from tests.zookeeper.conftest import zookeepers
 
@@ -183,8 +185,9 @@ def test_each_candidate_raises_a_refusal_at_the_start(election, backend):
     election(scenario)
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_recipe_outlasts_refusals_at_the_start_and_later(backend, refused, background, monkeypatch, page):
+@pytest.fixture(params=PAGES)
+def recipe(request, backend, background, monkeypatch):
+    """A page's leader loop, which ``start`` runs in the background. Each step of its work sets ``steps``."""
     steps, candidates = threading.Event(), []
 
     def join(url, name):
@@ -195,23 +198,49 @@ def test_recipe_outlasts_refusals_at_the_start_and_later(backend, refused, backg
         steps.set()
         threading.Event().wait(0.01)
 
-    code = block_with(page, "redbolt.leader(").replace("signal.signal(", "(")
-    code = code.replace("break  #", "step()  #").replace("time.sleep(1)", "step()")
+    def start(before_loop=""):
+        code = block_with(request.param, "redbolt.leader(").replace("signal.signal(", "(")
+        code = code.replace("break  #", "step()  #").replace("time.sleep(1)", "step()")
+        code = re.sub(r"( +)while me.wait", rf"\1{before_loop}\n\g<0>", code)
+        code += "\nrun_scheduler()" * ("def " in code)
+        return background.submit(exec, code, {"step": step, "time": time})
+
+    def close():
+        for candidate in candidates:
+            candidate.close()
+            candidate._thread.join(TIMEOUT)
+
     monkeypatch.setattr(redbolt, "leader", join)
-    try:
-        with backend.refusing():
-            loop = background.submit(exec, code + "\nrun_scheduler()" * ("def " in code), {"step": step})
-            eventually(lambda: refused, TIMEOUT)
-        assert steps.wait(TIMEOUT)
-        refused.clear()
-        with backend.refusing():
-            eventually(lambda: refused, TIMEOUT)
-            steps.clear()
-        assert steps.wait(TIMEOUT)
-        assert not loop.done()
-    finally:
-        candidates[0].close()
-        candidates[0]._thread.join(TIMEOUT)
+    yield SimpleNamespace(start=start, steps=steps, close=close)
+    close()
+
+
+def test_recipe_raises_a_refusal_at_the_start(backend, recipe):
+    with backend.refusing(), pytest.raises(redbolt.SetupError):
+        recipe.start().result(TIMEOUT)
+    assert not recipe.steps.is_set()
+
+
+def test_recipe_outlasts_a_later_refusal(backend, refused, recipe):
+    loop = recipe.start()
+    assert recipe.steps.wait(TIMEOUT)
+    with backend.refusing():
+        eventually(lambda: refused, TIMEOUT)
+        recipe.steps.clear()
+    assert recipe.steps.wait(TIMEOUT)
+    assert not loop.done()
+    recipe.close()
+    loop.result(TIMEOUT)
+
+
+def test_recipe_with_the_advised_line_outlasts_a_refusal_at_the_start(backend, refused, recipe):
+    [advice] = re.findall(r"`(while not me.leads.*?)`", (ROOT / "docs/jobs.md").read_text())
+    with backend.refusing():
+        loop = recipe.start(before_loop=advice)
+        eventually(lambda: refused, TIMEOUT)
+    assert recipe.steps.wait(TIMEOUT)
+    assert not loop.done()
+    recipe.close()
     loop.result(TIMEOUT)
 
 
