@@ -43,7 +43,7 @@ class Lock(AsyncLock):
             can release it. False: the object has one current lease, which any task may release.
         renew: whether the lease is renewed while it is held. None (the default): only without a ``timeout``.
             Renewal stops when the lock is released, the lock object is garbage collected, the holding task
-            ends (if ``thread_local``), or the process exits.
+            ends (if ``thread_local``; an asynchronous generator can delay this), or the process exits.
         on_lost: called once as ``on_lost(lease, reason)``, in the event loop, when a lease is lost while it
             is held; may be a coroutine function. Default none.
 
