@@ -260,6 +260,8 @@ def test_outage_at_the_start_is_logged_like_a_waiters(
 ):
     caplog.set_level(logging.INFO, "redbolt")
     monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 0)
+    spans = []
+    monkeypatch.setattr("redbolt._base.events.span_observers", (spans.append,))
     failures, note_failure = [], LeaderBase._note_failure
     monkeypatch.setattr(LeaderBase, "_note_failure", lambda *call: failures.append(note_failure(*call)))
 
@@ -272,6 +274,7 @@ def test_outage_at_the_start_is_logged_like_a_waiters(
         proxy.accept()
         assert await call(candidate.wait, TIMEOUT)
         assert events == ["failed"] * minutes + ["acquired"]
+        assert sum(isinstance(span.error, redbolt.NodesUnavailable) for span in spans) == minutes
 
     election(scenario)
     assert [record.levelname for record in caplog.records] == ["WARNING"] * (1 + minutes) + ["INFO"]
