@@ -64,7 +64,10 @@ def marks_of(url, engine, ending, seconds):
     "inherited" follows if a forked child has kept a connection of the pure engine.
     """
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM, url, engine, ending, str(seconds)]
-    return subprocess.check_output(command, text=True, timeout=60)
+    # At exit, Python ends the native lookup thread with pthread_exit, which leaves its stack poisoned. ASan
+    # would then report its own call of sigaltstack.
+    environment = {**os.environ, "ASAN_OPTIONS": f"{os.environ.get('ASAN_OPTIONS', '')}:use_sigaltstack=0"}
+    return subprocess.check_output(command, env=environment, text=True, timeout=60)
 
 
 @pytest.mark.heavy
