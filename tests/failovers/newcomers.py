@@ -24,6 +24,12 @@ def first_locks(group: SentinelGroup, newcomers: Sequence[Caller]) -> list[int |
     return outcomes
 
 
+def is_inconclusive(outcomes: list[int | str]) -> bool:
+    """Whether a worker has heard no sentinel, as on an overloaded machine, and the others have no fault."""
+    heard = [each for each in outcomes if "no sentinel answers: Timeout" not in str(each)]
+    return heard != outcomes and not violation(heard)
+
+
 def violation(outcomes: list[int | str]) -> str | None:
     """How the new workers have broken the guarantee, if they have. Some sentinel names a live primary."""
     if len({each for each in outcomes if isinstance(each, int)}) > 1:

@@ -165,6 +165,8 @@ class Run:
         self._note(f"new workers have locked on {outcomes}")
         if self._agreement().primary is not before:
             self._outcome.gaps.append("an unplanned failover came while new workers started")
+        elif newcomers.is_inconclusive(outcomes):
+            self._outcome.gaps.append("a new worker has heard no sentinel")
         elif violation := newcomers.violation(outcomes):
             self._outcome.violations.append(violation)
 

@@ -57,6 +57,14 @@ def test_new_workers_must_all_lock_on_one_server(outcomes, kind):
     assert (violation and violation.partition(":")[0]) == kind
 
 
+@pytest.mark.parametrize(
+    ("others", "is_inconclusive"), [([1, 1], True), ([1, 2], False), (["refused"], False)]
+)
+def test_worker_that_hears_no_sentinel_hides_no_violation_of_the_others(others, is_inconclusive):
+    assert newcomers.is_inconclusive(["no sentinel answers: Timeout connecting", *others]) == is_inconclusive
+    assert not newcomers.is_inconclusive(others)
+
+
 def verdict_on(
     began, stall=(0, 0), action="acquire", result="token", error=None, is_on_primary=True, kill=()
 ):
