@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt.compat.redis_py import _waiting
+from redbolt.compat.redis_py import _release_watch
 from tests.compat.harness import Harness
 from tests.compat.test_client_types import cluster, cluster_client  # noqa: F401
 from tests.support.clients import eventually, raw
@@ -18,7 +18,7 @@ LONG_SLEEP = 40
 
 
 def waiters():
-    return [waiter for queue in list(_waiting._wait_queues.values()) for waiter in queue]
+    return [waiter for queue in list(_release_watch._wait_queues.values()) for waiter in queue]
 
 
 def is_listening(count=1):
