@@ -20,14 +20,14 @@ OVERVIEW_OPTIONS = {"tables", "quick", "nodes", "engine"}
 """Without a command, these options run the overview; any other option selects the detailed tables."""
 COMMANDS_HELP = """\
 commands:
-  overview      the main comparisons, in under two minutes (the default). Accepts --nodes and
+  overview      the main comparisons, in under three minutes (the default). Accepts --nodes and
                 --engine; when given explicitly, also --json, --rows and --seconds
                 (scales all measurement slices; default: 4)
   tables        detailed tables for single locks (the default if any other option is given)
   usage         a new lock object and name per call, and rate limiters; half a minute.
                 --passes and --seconds scale its passes and slices
   sales         transactions by 100 contenders vs. a Lua script; half a minute, scaled like usage
-  workers       processes sell one item, also behind gunicorn; seven minutes, or seconds with --quick
+  workers       processes sell one item, also behind gunicorn; nine minutes, or seconds with --quick
 
 commands with their own options:
   python -m bench switch --help        migration paths from redis-py; confirm_release=False

@@ -29,6 +29,7 @@ FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
 OVERVIEWS = "overview", "overview-2", "overview-3"
 FIRST_SECTION_RUNS = *OVERVIEWS, "saturated"
+PLOTTED_ROWS = "workers?:.(Lock|Stock.take|after.install..)$"
 ARGUMENTS_BY_RUN = {
     **dict.fromkeys(OVERVIEWS, "overview"),
     "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
@@ -42,7 +43,7 @@ ARGUMENTS_BY_RUN = {
     "ways": f"--ways --engine native {PLAN}",
     "sql": "--sql --passes 12 --seconds 0.15",
     "server": "instructions --rows ^server:",
-    "workers": "workers --passes 2 --seconds 2 --rows ^32|workers?:.(Lock|Stock.take)$ --plot workers.svg",
+    "workers": f"workers --passes 2 --seconds 2 --rows ^32|rush|{PLOTTED_ROWS} --plot workers.svg",
 }
 TRIAL_OPTIONS = {
     **dict.fromkeys(OVERVIEWS, "--seconds 0.4"),
@@ -206,11 +207,21 @@ def workers() -> str:
     columns = [rows("workers", title) for title in ("32 workers", "32 gunicorn")]
 
     def cell(row: Mapping[str, Any]) -> str:
-        return f"{row['sales']:,.0f} ({row['share']:.0%})"
+        return f"{row['sales']:,.0f} ({row['share']:.0%}; {row['requests']:.1f})"
 
     body = ((name, *(cell(column[name]) for column in columns)) for name in columns[0])
-    head = "sales per second (fairness)", "32 workers", "32 gunicorn workers"
+    head = "sales per second (fairness; requests per sale)", "32 workers", "32 gunicorn workers"
     return markdown(head, body)
+
+
+def rush() -> str:
+    """Return the table of gunicorn workers whose waits for the lock can time out."""
+    formats = {"sales": ",.0f", "wait_p99_ms": ",.0f", "requests": ".1f", "timeouts": ","}
+    body = (
+        (name, *(format(row[figure], spec) for figure, spec in formats.items()))
+        for name, row in rows("workers", "a rush").items()
+    )
+    return markdown(("a rush", "sales per second", "p99 wait in ms", "requests per sale", "timeouts"), body)
 
 
 def saturated() -> str:
@@ -295,6 +306,7 @@ def tables() -> Iterator[str]:
     yield from usage_tables()
     yield migration_table()
     yield workers()
+    yield rush()
     yield server_costs()
     sales = rows("sales", "100")
     shown = {name: row for name, row in sales.items() if "kept" not in name}

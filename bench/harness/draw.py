@@ -19,7 +19,7 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter  # type: 
 TEXT_COLOUR, MUTED_COLOUR, GRID_COLOUR = "#1f2328", "#57606a", "#e7eaee"
 BASELINE_COLOUR, REDBOLT_COLOURS, PEER_COLOURS = (
     "#8c959f",
-    ("#c8452f", "#d98a00"),
+    ("#c8452f", "#d98a00", "#c2409a"),
     ("#3b73b9", "#1b9e77", "#8256b0"),
 )
 STYLE = {
@@ -161,7 +161,7 @@ def sales_figure(data: dict[str, Any]) -> Any:
     figure = Figure(figsize=(8.2, 5.0), layout="constrained")
     figure.get_layout_engine().set(rect=(0, 0, 1, 0.86), wspace=0.06)
     speed, fairness = figure.subplots(1, 2)
-    for (row, colour), marker in zip(colours(data["curves"]).items(), "os^Dv", strict=False):
+    for (row, colour), marker in zip(colours(data["curves"]).items(), "osP^Dv", strict=False):
         workers, sales, shares = zip(*data["curves"][row], strict=True)
         speed.plot(workers, sales, marker=marker, color=colour, lw=1.6, label=row)
         fairness.plot(workers, shares, marker=marker, color=colour, lw=1.6)

@@ -153,6 +153,7 @@ def _contended_lock_steps(overview: OverviewRun, url: str, network: str) -> Step
 
 def _other_sales_steps(overview: OverviewRun, urls: Sequence[str], network: str) -> Steps:
     return {
+        "sales of 1,000 items": partial(overview.catalogue_sales, urls[0], network),
         "sales under a RedLock": partial(overview.redlock_sales, urls, network),
         "sales without a lock": partial(overview.stock_sales, urls[0], network),
     }

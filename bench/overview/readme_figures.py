@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from bench.harness.patching import INSTALLED
+
 __all__ = ["MAX_BAR_RATIO", "PANELS", "README_PANELS", "SPEED_TABLE", "panels", "section", "with_figures"]
 
 Results = Mapping[str, Any]
@@ -16,6 +18,7 @@ LOOPBACK_LOCK, REMOTE_LOCK = "Uncontended lock, on loopback", "Uncontended lock,
 CONTENDED = "Contended lock"
 LOCK_SALES = "Sales per second under a lock"
 LOOPBACK_SALES = "Sales per second on loopback"
+CATALOGUE_SALES = "Sales per second of 1,000 items"
 REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
 REDIS_PY_FAST_POLL = "redis-py, sleep=0.005"
@@ -44,13 +47,16 @@ PANELS = (
     Panel("ReentrantLock", "ReentrantLock, +0.5 ms RTT", "Time for ten nested blocks"),
     Panel(LOCK_SALES, "Sales under a lock, +0.5 ms RTT", "Per second, 16 processes; longer is better"),
     Panel(LOOPBACK_SALES, "The same on loopback", "Per second, 16 processes; longer is better"),
+    Panel(
+        CATALOGUE_SALES, "Sales of 1,000 items, +0.5 ms RTT", "Per second, 32 processes; with the p99 wait"
+    ),
     Panel(CONTENDED, "Contended lock, +0.5 ms RTT", "Wait time, 99th percentile"),
     Panel(REDLOCK_SALES, "Sales under a RedLock, +0.5 ms RTT", "Per second, 16 processes, 5 servers"),
     Panel(STOCK_SALES, "Sales without a lock, +0.5 ms RTT", "Per second, 16 processes; both use order ids"),
 )
 README_PANELS = tuple(
     panel
-    for title in (REMOTE_LOCK, CONTENDED, LOCK_SALES, LOOPBACK_SALES)
+    for title in (REMOTE_LOCK, CONTENDED, LOCK_SALES, LOOPBACK_SALES, CATALOGUE_SALES)
     for panel in PANELS
     if panel.section == title
 )
@@ -66,22 +72,23 @@ def section(results: Results, title: str) -> Mapping[str, Any]:
 def with_figures(readme: str, results: Results) -> str:
     """Return a README, in any language, with new figures in its table of speeds."""
     [old] = SPEED_TABLE.findall(readme)
+    loopback, remote = _round_trip(results, LOOPBACK_LOCK), _round_trip(results, REMOTE_LOCK)
     figures = [
-        _uncontended_cells(results, REMOTE_REDLOCK, "redlock-py", "RedLock"),
-        _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock"),
-        _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock"),
-        _contended_cells(results),
-        _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", "Lock"),
-        _lock_sales_cells(results, LOCK_SALES, "redis-py", "Lock"),
-        _lock_sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock"),
-        _sales_cells(results, STOCK_SALES, "Lua script", "Stock.take"),
+        (remote, _uncontended_cells(results, REMOTE_REDLOCK, "redlock-py", "RedLock")),
+        (loopback, _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock")),
+        (remote, _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock")),
+        (remote, _contended_cells(results)),
+        (loopback, _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", "Lock")),
+        (remote, _lock_sales_cells(results, LOCK_SALES, "redis-py", "Lock")),
+        (loopback, _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", INSTALLED)),
+        (remote, _lock_sales_cells(results, LOCK_SALES, "redis-py", INSTALLED)),
+        (remote, _lock_sales_cells(results, CATALOGUE_SALES, "redis-py", INSTALLED)),
+        (remote, _lock_sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock")),
+        (remote, _sales_cells(results, STOCK_SALES, "Lua script", "Stock.take")),
     ]
 
-    loopback, remote = _round_trip(results, LOOPBACK_LOCK), _round_trip(results, REMOTE_LOCK)
-    round_trips = [remote, loopback, remote, remote, loopback, remote, remote, remote]
-
     new = ""
-    for row, round_trip, cells in zip(old.splitlines(), round_trips, figures, strict=True):
+    for row, (round_trip, cells) in zip(old.splitlines(), figures, strict=True):
         case = row.split("|")[1].strip()
         new += f"| {' | '.join([case, round_trip, *cells])} |\n"
     return readme.replace(old, new)
@@ -124,11 +131,13 @@ def _sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[st
 
 
 def _lock_sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
-    """Return the cells of a sales row, with each lock's fairness in parentheses."""
+    """Return the cells of a sales row, with each lock's fairness or p99 wait in parentheses."""
     rows = section(results, title)["rows"]
-    fairness = {row["name"]: row["text"].partition("; ")[2].removesuffix(" fair") for row in rows}
+    details = {
+        row["name"]: row["text"].partition("; ")[2].removesuffix(" fair").removeprefix("p99 ") for row in rows
+    }
     peer_sales, our_sales, gain = _sales_cells(results, title, peer, ours)
-    return f"{peer_sales} ({fairness[peer]})", f"{our_sales} ({fairness[ours]})", gain
+    return f"{peer_sales} ({details[peer]})", f"{our_sales} ({details[ours]})", gain
 
 
 def panels(results: Results, shown: Sequence[Panel] = PANELS) -> list[dict[str, Any]]:
@@ -147,12 +156,17 @@ def _bars(results: Results, panel: Panel) -> list[dict[str, Any]]:
         {
             "label": _label(row),
             "kind": row["kind"],
-            "text": row["text"].rpartition(" / ")[2].replace(" us", " µs"),  # for waits, show only p99
+            "text": _bar_text(row),
             "length": min(row["value"] / full_width, 1),
             "is_cut": row["value"] > full_width,
         }
         for row in shown
     ]
+
+
+def _bar_text(row: Mapping[str, Any]) -> str:
+    """Return a row's figures, short enough for its bar. Of the waits, only the p99 is shown, unlabelled."""
+    return str(row["text"]).rpartition(" / ")[2].replace("p99 ", "").replace(" us", " µs")
 
 
 def _label(row: Mapping[str, Any]) -> str:

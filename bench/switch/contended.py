@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import redis
 
 import redbolt
+from bench.harness.patching import INSTALLED
 from bench.harness.runner import pass_order
 from bench.switch.request_rows import LEASE, compat_installed
 from bench.workers import pools
@@ -39,7 +40,7 @@ __all__ = [
 WORKERS = 16
 RATE = 90  # requests per second, over all workers
 HOLD = 0.005  # how long each request holds the lock, in seconds
-LOCK, INSTALLED, COMPAT = "redbolt.Lock", "after install()", "compat lock"
+LOCK, COMPAT = "redbolt.Lock", "compat lock"
 REDIS_PY, REDIS_PY_FAST_POLL, PEER = "redis-py", "redis-py, sleep=0.005", "python-redis-lock"
 HALF_MIGRATED = "redis-py, half switched"
 """In this row, half of the workers have called `install`. Only the other half's waits are measured."""

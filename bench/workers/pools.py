@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import multiprocessing
 import socket
 import subprocess
@@ -10,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from operator import methodcaller
@@ -18,9 +20,10 @@ from typing import Any
 from urllib.parse import quote
 
 from bench.harness.interrupts import sigint_blocked
+from bench.harness.patching import INSTALLED
 from bench.workers.shop import LUA, Sale, Shop
 
-__all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start"]
+__all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start", "start_for_rows"]
 
 REPLY_TIMEOUT = 60.0  # seconds that a worker may overrun its deadline
 Sell = Callable[[str, float], list[Sale]]
@@ -43,7 +46,8 @@ def _serve_requests(shop: object, pipe: Connection) -> None:
 def start(stack: ExitStack, shops: Sequence[object]) -> CallWorkers:
     """Start a worker process for each shop. Closing ``stack`` stops them."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([Shop.__module__])
+    # install() imports valkey-py if it is there, which would take a tenth of a second in each worker.
+    context.set_forkserver_preload([Shop.__module__, "valkey"])
     resource_tracker.ensure_running()  # starting it unblocks SIGINT, so do that before the fork server starts
 
     pipes = []
@@ -75,9 +79,7 @@ def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
 
     def sell(row: str, deadline: float) -> list[Sale]:
         return [
-            Sale(*sale)
-            for reply in call_workers(methodcaller("sell", row, deadline), deadline)
-            for sale in reply
+            sale for reply in call_workers(methodcaller("sell", row, deadline), deadline) for sale in reply
         ]
 
     return sell
@@ -107,8 +109,7 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
             head, _, body = (await reader.read()).partition(b"\r\n\r\n")
         if head.split()[1:2] != [b"200"]:
             raise RuntimeError(f"unexpected response from gunicorn: {head[:40]!r}")
-        pid, left = map(int, body.split())
-        return Sale(pid, left, time.monotonic())
+        return Sale(*json.loads(body))
 
     async def client(row: str, deadline: float) -> list[Sale]:
         sales = [await buy(row)]
@@ -127,3 +128,13 @@ def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
             raise TimeoutError(f"only {len(started)} of {count} gunicorn workers responded in time")
         started |= {sale.pid for sale in asyncio.run(load(LUA, 0))}
     return lambda row, deadline: asyncio.run(load(row, deadline))
+
+
+def start_for_rows(start_workers: Callable[[Shop], Sell], shop: Shop, rows: Sequence[str]) -> Sell:
+    """Start the workers for these rows: one set for the row after ``install()``, and one for all others."""
+    plain = start_workers(shop)
+    if INSTALLED not in rows:
+        return plain
+
+    patched = start_workers(replace(shop, is_patched=True))
+    return lambda row, deadline: (patched if row == INSTALLED else plain)(row, deadline)

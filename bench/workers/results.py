@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import Any
 
 from bench.cycles.scenarios import Result
 from bench.harness.runner import summary
 
-__all__ = ["failed_row", "measured_row"]
+__all__ = ["failed_row", "measured_row", "p99_ms"]
+
+
+def p99_ms(waits: Iterable[float]) -> float:
+    """Return the 99th percentile of waits in seconds, as milliseconds; 0 if there are none."""
+    ordered = sorted(waits)
+    return ordered[len(ordered) * 99 // 100] * 1000 if ordered else 0.0
 
 
 def failed_row(name: str, error: Exception) -> Result:

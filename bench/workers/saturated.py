@@ -11,11 +11,15 @@ from operator import methodcaller
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+import redis
+
 from bench.cycles.scenarios import Result, Scenario, Setup, at_least, at_most
 from bench.harness.delay import start_delay_proxy
 from bench.harness.names import is_selected
-from bench.workers.pools import start
-from bench.workers.results import failed_row, measured_row
+from bench.harness.patching import INSTALLED
+from bench.workers.pools import CallWorkers, start
+from bench.workers.results import failed_row, measured_row, p99_ms
+from bench.workers.server_reads import counting_requests
 from bench.workers.shop import PEER, REDIS_PY, Hold, Shop
 
 __all__ = ["LOADS", "SaturatedLock", "verify_exclusion"]
@@ -56,13 +60,14 @@ SPEEDUP_KEYS = {REDIS_PY: "speed_redis_py", PEER: "speed_peer"}
 
 class SliceFigures(NamedTuple):
     """The figures of one slice. ``tail`` is the p99 wait divided by the wait in a perfect queue, and
-    ``share`` is the slowest thread's sales divided by the fastest's.
+    ``share`` is the slowest thread's sales divided by the fastest's. ``requests`` is the number per sale.
     """
 
     sales: float
     wait_p99_ms: float
     tail: float
     share: float
+    requests: float
 
 
 def verify_exclusion(holds: Iterable[Hold]) -> None:
@@ -72,7 +77,7 @@ def verify_exclusion(holds: Iterable[Hold]) -> None:
         raise RuntimeError("two buyers held the lock at once")
 
 
-def slice_figures(buyers: Sequence[Sequence[Hold]], begin: float, end: float) -> SliceFigures:
+def slice_figures(buyers: Sequence[Sequence[Hold]], begin: float, end: float, requests: int) -> SliceFigures:
     """Return the figures from ``begin`` to ``end``, given the holds of each buyer. Raise RuntimeError if two
     holds overlap.
     """
@@ -83,9 +88,9 @@ def slice_figures(buyers: Sequence[Sequence[Hold]], begin: float, end: float) ->
     rate = sum(sales) / (end - begin)
     # With very short slices, no buyer may have arrived after the warm-up.
     counted = [hold for hold in holds if hold.requested >= begin] or holds
-    waits = sorted(hold.entered - hold.requested for hold in counted)
-    p99 = waits[len(waits) * 99 // 100]
-    return SliceFigures(rate, p99 * 1000, p99 * rate / (len(buyers) - 1), min(sales) / max(*sales, 1))
+    wait_ms = p99_ms(hold.entered - hold.requested for hold in counted)
+    tail = wait_ms / 1000 * rate / (len(buyers) - 1)
+    return SliceFigures(rate, wait_ms, tail, min(sales) / max(*sales, 1), requests / max(sum(sales), 1))
 
 
 class SaturatedLock(Scenario):
@@ -100,7 +105,9 @@ class SaturatedLock(Scenario):
         )
         self.load = load
         self.passes: dict[str, list[SliceFigures]] = {}
-        self.names = [name for name in REDBOLT_ROWS if is_selected(setup.rows, self.title, name)]
+        self.names = [
+            name for name in (*REDBOLT_ROWS, INSTALLED) if is_selected(setup.rows, self.title, name)
+        ]
         self.names += [REDIS_PY] if self.names else []
         self._shop = Shop(
             setup.urls, setup.key(), {"engine": setup.engines[0]} if setup.is_engine_forced else {}
@@ -116,24 +123,31 @@ class SaturatedLock(Scenario):
         return len(self.names) * self.plan.passes
 
     def run(self, step: Callable[[], None]) -> Result:
-        threads, hold, delay = self.load
         failed: dict[str, Result] = {}
         with ExitStack() as stack:
-            urls = start_delay_proxy(stack, delay, [str(urlsplit(self._shop.urls[0]).port)])
-            call_workers = start(stack, [replace(self._shop, urls=urls, threads=count) for count in threads])
+            server = stack.enter_context(redis.Redis.from_url(self._shop.urls[0]))
+            urls = start_delay_proxy(stack, self.load.delay, [str(urlsplit(self._shop.urls[0]).port)])
+            shops = [replace(self._shop, urls=urls, threads=count) for count in self.load.threads]
+            workers = dict.fromkeys(self.names, start(stack, shops))
+            if INSTALLED in self.names:
+                workers[INSTALLED] = start(stack, [replace(shop, is_patched=True) for shop in shops])
             for number in range(self.plan.passes):
                 for name in self.names[:: -1 if number % 2 else 1]:
-                    begin = time.monotonic() + WARM_UP
-                    end = begin + 2 * self.plan.seconds  # long holds need more time for a percentile
                     try:
-                        replies = call_workers(methodcaller("hold_in_threads", name, hold, end), end)
-                        figures = slice_figures([*chain(*replies)], begin, end)
+                        figures = self._measure_slice(workers[name], name, server)
                         self.passes.setdefault(name, []).append(figures)
                     except RuntimeError as error:
                         failed[name] = failed_row(name, error)
                     step()
         rows = [failed.get(name) or self.figures(name) for name in self.names]
         return {"title": self.title, "rows": rows + self.missing}
+
+    def _measure_slice(self, call_workers: CallWorkers, name: str, server: redis.Redis) -> SliceFigures:
+        begin = time.monotonic() + WARM_UP
+        end = begin + 2 * self.plan.seconds  # long holds need more time for a percentile
+        with counting_requests([server], begin, end) as requests:
+            replies = call_workers(methodcaller("hold_in_threads", name, self.load.hold, end), end)
+        return slice_figures([*chain(*replies)], begin, end, requests.result())
 
     def figures(self, name: str) -> Result:
         """Return the result of one row, with its targets."""

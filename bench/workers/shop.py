@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import json
 import os
 import sys
 import time
@@ -16,8 +17,10 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import redis
+from redis.exceptions import LockError
 
 import redbolt
+from bench.harness.patching import INSTALLED, patch_process
 from bench.usage.sales import SCRIPT, deduct
 
 __all__ = [
@@ -35,7 +38,7 @@ __all__ = [
 ]
 
 TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
-REDBOLT_ROWS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE
+REDBOLT_ROWS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE, INSTALLED
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
 LUA_WITH_ID = "Lua script with an order id"
 REDLOCK_PY = "redlock-py"
@@ -53,11 +56,19 @@ return left
 
 
 class Sale(NamedTuple):
-    """One sale: the selling process, the remaining stock, and the monotonic time."""
+    """One attempt to sell.
+
+    Attributes:
+        pid: the selling process.
+        left: the remaining stock, or None if the wait for the lock has timed out.
+        at: the monotonic time of its end.
+        wait: the seconds that it waited for the lock, or None if the row has no plain ``with`` block.
+    """
 
     pid: int
-    left: int
+    left: int | None
     at: float
+    wait: float | None = None
 
 
 class Hold(NamedTuple):
@@ -89,6 +100,9 @@ class Shop:
         options: keyword arguments for redbolt's objects.
         packages: the folder that has python-redis-lock. It uses the same redis-py as the other rows.
         threads: how many threads `hold_in_threads` runs.
+        hold: how many seconds a sale sleeps in a plain ``with`` block.
+        blocking_timeout: the timeout of `redbolt.Lock` and of redis-py's lock, in seconds.
+        is_patched: whether the process calls ``install()``. Its only lock is then redis-py's.
     """
 
     urls: list[str]
@@ -96,6 +110,9 @@ class Shop:
     options: dict[str, Any]
     packages: str = ""
     threads: int = 1
+    hold: float = 0.0
+    blocking_timeout: float | None = None
+    is_patched: bool = False
 
     @property
     def prefix(self) -> str:
@@ -125,11 +142,16 @@ class Shop:
         clients = self.clients
         client = clients[0]
         name = f"{self.stock}:lock"
+        timeout: dict[str, Any] = {"blocking_timeout": self.blocking_timeout} if self.blocking_timeout else {}
+        if self.is_patched:
+            patch_process(client, self.options.get("engine"))
+            return {INSTALLED: partial(client.lock, f"{name}:patched", LEASE, **timeout)}
+
         locks: dict[str, Callable[[], Any]] = {
-            "Lock": partial(redbolt.Lock, client, name, **self.options),
+            "Lock": partial(redbolt.Lock, client, name, **timeout, **self.options),
             "ReentrantLock": partial(redbolt.ReentrantLock, client, f"{name}:reentrant", **self.options),
             "RedLock": partial(redbolt.RedLock, clients, f"{name}:quorum", **self.options),
-            REDIS_PY: partial(client.lock, name, LEASE),
+            REDIS_PY: partial(client.lock, name, LEASE, **timeout),
             REDLOCK_PY: partial(_redlock_py, redlock.Redlock(clients), f"{name}:redlock-py"),
         }
         if self.packages:
@@ -139,10 +161,10 @@ class Shop:
 
     @cached_property
     def sellers(self) -> dict[str, Callable[[], int]]:
-        """For each row, a function that sells one unit and returns how many are left."""
+        """For each row outside `locks`, a function that sells one unit and returns how many are left."""
         client = self.clients[0]
         stock, sell = self.stock, partial(deduct, self.stock)
-        lock = self.locks["Lock"]
+        lock = partial(redbolt.Lock, client, f"{stock}:lock", **self.options)
         inventory, item = redbolt.Stock(client, self.prefix, **self.options), stock.removeprefix(self.prefix)
         ids = map(f"{os.getpid()}-{{}}".format, count())
         script_with_id = client.register_script(SCRIPT_WITH_ID)
@@ -157,10 +179,6 @@ class Shop:
             with lock().transaction(stock) as tx:
                 return sell(tx)
 
-        def sell_under_lock(new_lock: Callable[[], Any]) -> int:
-            with new_lock():
-                return sell(client)
-
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
@@ -168,17 +186,36 @@ class Shop:
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),
-            **{row: partial(sell_under_lock, new_lock) for row, new_lock in self.locks.items()},
         }
 
-    def sell(self, row: str, deadline: float) -> list[tuple[int, int, float]]:
-        """Sell with a row's method until ``deadline``, and at least once. Return the fields of each
-        `Sale`.
-        """
-        pid, sell = os.getpid(), self.sellers[row]
-        sales = [(pid, sell(), time.monotonic())]
-        while sales[-1][2] < deadline:
-            sales.append((pid, sell(), time.monotonic()))
+    @cached_property
+    def _pid(self) -> int:
+        return os.getpid()
+
+    def _sell_once(self, row: str) -> Sale:
+        if row not in self.locks:
+            return Sale(self._pid, self.sellers[row](), time.monotonic())
+
+        requested = time.monotonic()
+        try:
+            with self.locks[row]():
+                wait = time.monotonic() - requested
+                left = deduct(self.stock, self.clients[0])
+                if self.hold:
+                    time.sleep(self.hold)
+        except (redbolt.LockTimeout, LockError) as error:
+            # redis-py has no class for a timeout, so only the message distinguishes it from other errors.
+            if not isinstance(error, redbolt.LockTimeout) and "Unable to acquire" not in str(error):
+                raise
+            now = time.monotonic()
+            return Sale(self._pid, None, now, now - requested)
+        return Sale(self._pid, left, time.monotonic(), wait)
+
+    def sell(self, row: str, deadline: float) -> list[Sale]:
+        """Sell with a row's method until ``deadline``, and at least once."""
+        sales = [self._sell_once(row)]
+        while sales[-1].at < deadline:
+            sales.append(self._sell_once(row))
         return sales
 
     def hold_in_threads(self, row: str, seconds: float, deadline: float) -> list[list[Hold]]:
@@ -201,6 +238,6 @@ class Shop:
             return list(pool.map(buy, range(self.threads)))
 
     def __call__(self, environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
-        body = b"%d %d" % (os.getpid(), self.sellers[unquote(environ["QUERY_STRING"])]())
+        body = json.dumps(self._sell_once(unquote(environ["QUERY_STRING"]))).encode()
         start_response("200 OK", [("Content-Length", str(len(body)))])
         return [body]

@@ -1,13 +1,14 @@
 """Fake results of ``python -m bench.manual``.
 
-The overview is a real run, recorded on a busy machine. Its sales on loopback and the other parts have
-made-up figures.
+The overview is a real run, recorded on a busy machine. Its sales on loopback, after ``install()`` and of a
+catalogue have made-up figures, as do the other parts.
 """
 
 import json
 from pathlib import Path
 
 from bench import manual
+from bench.overview import readme_figures
 
 RECORDED = Path(__file__).with_name("recorded")
 ROWS = {
@@ -21,7 +22,7 @@ ROWS = {
         },
         "a granted call": {"a limiter": None},
     },
-    "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn")},
+    "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn", "a rush")},
     "saturated": {f"{load.buyers}, {load.hold * 1000:g} ms holds": {"Lock": None} for load in manual.LOADS},
     "sales": {"100 contenders": {"a script": None, "update": "a script"}},
     "peers": {
@@ -38,11 +39,21 @@ ROWS = {
 
 def overview():
     results = json.loads((RECORDED / "overview.json").read_text(encoding="utf-8"))
+    installed = {"name": "after install()", "kind": "ours", "value": 300, "text": "300; 40% fair"}
+    readme_figures.section(results, readme_figures.LOCK_SALES)["rows"].insert(2, installed)
+
     rows = [
         {"name": "redis-py", "kind": "peer", "value": 3000, "text": "3,000; 0% fair"},
+        {"name": "after install()", "kind": "ours", "value": 3300, "text": "3,300; 20% fair"},
         {"name": "Lock", "kind": "ours", "value": 2000, "text": "2,000; 99% fair"},
     ]
     results["sections"].append({"title": "Sales per second on loopback, under a lock", "rows": rows})
+
+    rows = [
+        {"name": "redis-py", "kind": "peer", "value": 1000, "text": "1,000; p99 600 ms"},
+        {"name": "after install()", "kind": "ours", "value": 1200, "text": "1,200; p99 300 ms"},
+    ]
+    results["sections"].append({"title": "Sales per second of 1,000 items, +0.5 ms RTT", "rows": rows})
     return results
 
 
@@ -59,6 +70,9 @@ def row(name, peer):
         "sales": 77_777,
         "share": 0.5,
         "tail": 1,
+        "requests": 5.25,
+        "wait_p99_ms": 1200.4,
+        "timeouts": 3,
     }
     return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
 

@@ -17,6 +17,8 @@ environments.python = environments.node_modules = Mock(side_effect=environments.
 FEW_WORKERS = """
 from bench.workers import tables
 tables.LOW_WORKER_COUNT, tables.HIGH_WORKER_COUNT, tables.REMOTE_WORKER_COUNT = 2, 4, 2
+from bench.overview import catalogue
+catalogue.WORKERS = 4
 """
 MAIN = """
 import sys

@@ -56,6 +56,9 @@ def test_readme_speed_table_is_filled_with_the_measured_figures(page, rewritten_
         ["redis-py: 822 ms<br>`sleep=0.005`: 67 ms", "103 ms", "8.0x<br>0.7x"],
         ["redis-py: 3,000 (0%)", "2,000 (99%)", "0.7x"],
         ["redis-py: 289 (0%)", "289 (94%)", "1.0x"],
+        ["redis-py: 3,000 (0%)", "3,300 (20%)", "1.1x"],
+        ["redis-py: 289 (0%)", "300 (40%)", "1.0x"],
+        ["redis-py: 1,000 (600 ms)", "1,200 (300 ms)", "1.2x"],
         ["redlock-py: 49 (0%)", "118 (91%)", "2.4x"],
         ["Lua script: 2,877", "4,514", "1.6x"],
     ]
@@ -82,7 +85,11 @@ def test_saturated_table_shows_a_longer_wait_as_a_lower_speed(tail, speed, monke
 
 
 def test_workers_table_takes_every_cell_from_the_workers_run(folder):
-    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%)" * 2 + " |"]
+    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%; 5.2)" * 2 + " |"]
+
+
+def test_rush_table_shows_sales_wait_requests_and_timeouts(folder):
+    assert manual.rush().splitlines()[2:] == ["| Stock.take | 77,777 | 1,200 | 5.2 | 3 |"]
 
 
 @pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
@@ -137,8 +144,8 @@ def test_a_run_writes_the_pages_and_all_plots(folder):
 
     plot = read(folder, "docs/overview.svg")
     assert all(f"<!-- {text} -->" in plot for text in ("redbolt RedLock", "9,043 µs", "alternatives"))
-    assert plot.count('id="axes_') == 11
-    assert read(folder, "docs/headline.svg").count('id="axes_') == 4
+    assert plot.count('id="axes_') == 12
+    assert read(folder, "docs/headline.svg").count('id="axes_') == 5
     assert read(folder, "docs/workers.svg") == "the new plot"
     assert all("9,043" in read(folder, page) for page in manual.READMES)
 
@@ -169,13 +176,14 @@ def test_plot_labels_redbolt_bars_and_omits_unmeasured_rows():
     results = overview()
     readme_figures.section(results, readme_figures.LOCK_SALES)["rows"][1]["value"] = None
 
-    quorum, *_, sales, loopback_sales, _, _, stock = (
+    quorum, *_, sales, loopback_sales, catalogue, _, _, stock = (
         [bar["label"] for bar in panel["rows"]] for panel in readme_figures.panels(results)
     )
 
     assert quorum == ["redlock-py", "redbolt RedLock"]
-    assert sales == ["redis-py", "redbolt Lock", "redbolt transaction"]
-    assert loopback_sales == ["redis-py", "redbolt Lock"]
+    assert sales == ["redis-py", "redbolt install()", "redbolt Lock", "redbolt transaction"]
+    assert loopback_sales == ["redis-py", "redbolt install()", "redbolt Lock"]
+    assert catalogue == ["redis-py", "redbolt install()"]
     assert stock == ["Lua script", "redbolt Stock.take"]
 
 

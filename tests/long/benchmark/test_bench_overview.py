@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from bench.manual import ROOT
-from bench.overview import readme_figures
+from bench.overview import catalogue, readme_figures
 from tests.long.benchmark.helpers import bench
 from tests.support.clients import raw
 from tests.support.ports import free_port
@@ -23,10 +23,10 @@ occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list(
 """
 
 
-def test_overview_fits_in_66_lines_of_100_columns():
+def test_overview_fits_in_75_lines_of_100_columns():
     lines = bench(SHORT_RUN).stdout.splitlines()
 
-    assert 25 < len(lines) <= 66
+    assert 25 < len(lines) <= 75
     assert max(map(len, lines)) <= 100
     assert all(network in "".join(lines) for network in ("on loopback", "+0.5 ms RTT"))
     for title, names in {
@@ -52,6 +52,7 @@ def test_nested_blocks_report_22_round_trips_by_default_and_2_unconfirmed():
     [
         ("under.a.lock", "sales-under-a-lock", readme_figures.LOCK_SALES),
         ("no.added.RTT", "lock-sales-with-no-added-rtt", readme_figures.LOOPBACK_SALES),
+        ("1,000.items", "sales-of-1-000-items", readme_figures.CATALOGUE_SALES),
     ],
 )
 def test_each_lock_sales_section_has_its_own_name_id_and_title(pattern, section_id, title):
@@ -59,6 +60,23 @@ def test_each_lock_sales_section_has_its_own_name_id_and_title(pattern, section_
 
     assert section["id"] == section_id
     assert section["title"].startswith(title)
+    kinds = {row["name"]: row["kind"] for row in section["rows"] if row["value"] is not None}
+    assert kinds.items() >= {"redis-py": "peer", "after install()": "ours", "Lock": "ours"}.items()
+
+
+def test_each_plotted_title_matches_one_section_of_a_real_run():
+    results = json.loads(bench(f"{SHORT_RUN} --rows sales --json -").stdout)
+
+    titles = [panel.section for panel in readme_figures.PANELS if panel.section.startswith("Sales")]
+    assert [readme_figures.section(results, title) for title in titles] == results["sections"]
+
+
+@pytest.mark.parametrize("stored", [{b"0": b"1", b"7": b"1"}, {b"0": b"1", b"7": b"2"}, {b"0": b"2"}])
+def test_catalogue_with_a_wrong_count_raises_an_error(stored):
+    catalogue.verify_counts([0, 7, 0], {b"0": b"2", b"7": b"1"})
+
+    with pytest.raises(RuntimeError, match="updates were lost"):
+        catalogue.verify_counts([0, 7, 0], stored)
 
 
 def test_progress_names_each_section_when_stderr_is_a_pipe():
@@ -77,8 +95,17 @@ def test_overview_leaves_the_keys_on_a_user_server_unchanged(valkey):
 
     sections = json.loads(bench(f"{SHORT_RUN} --nodes {valkey.url} --json -").stdout)["sections"]
 
-    assert [bool(section["rows"]) for section in sections] == [True, True, True, False, True, True, True]
-    assert {len(row["per_pass"]) for each in sections[-3:] for row in each["rows"] if row["value"]} == {5}
+    assert [bool(section["rows"]) for section in sections] == [
+        True,
+        True,
+        True,
+        False,
+        True,
+        True,
+        True,
+        True,
+    ]
+    assert {len(row["per_pass"]) for each in sections[-4:] for row in each["rows"] if row["value"]} == {5}
     assert raw(valkey, "KEYS", "*") == [b"theirs"]
 
 

@@ -5,6 +5,7 @@ import shutil
 import pytest
 import redis
 
+from bench.harness.patching import INSTALLED
 from bench.workers.shop import LUA_WITH_ID, RESERVE, SCRIPT_WITH_ID, TAKE
 from redbolt.local import LocalNodes
 from tests.long.benchmark.helpers import bench, bench_json, parse_number, printed_tables
@@ -143,7 +144,18 @@ def test_workers_command_reports_all_tables_and_rows():
     tables = bench_json("workers --passes 1 --seconds 0.05")
     for threads, hold in ("4 x 4", 2), ("4 x 4", 20), ("16,1,1,1,1", 20), ("12,6,3,1", 20):
         rows = tables.pop(f"{threads} threads, {hold} ms holds, +0.5 ms RTT")
-        assert all(rows[name]["wait_p99_ms"] > 0 for name in ("Lock", "ReentrantLock", "redis-py lock"))
+        for name in "Lock", "ReentrantLock", INSTALLED, "redis-py lock":
+            assert rows[name]["wait_p99_ms"] > 0
+            assert "requests" in rows[name]
+
+    rush = tables.pop("a rush on 4 gunicorn workers, held for 2 ms, 1 s timeout")
+    assert [*rush] == ["Lock", INSTALLED, "redis-py lock"]
+    assert all(row.keys() >= {"sales", "wait_p99_ms", "requests", "timeouts"} for row in rush.values())
+    assert [target["target"] for target in rush[INSTALLED]["targets"]][-2:] == [
+        "<= 10 requests",
+        "<= 0 timeouts",
+    ]
+
     assert [*tables] == [
         "2 workers",
         "4 workers",
@@ -153,7 +165,7 @@ def test_workers_command_reports_all_tables_and_rows():
     for rows in tables.values():
         assert rows.pop("python-redis-lock")["missing"] == "not run: no network"
         assert [*rows][:5] == ["transaction", "update", "Lock", "ReentrantLock", "RedLock"]
-        assert [*rows][5:7] == [TAKE, RESERVE]
+        assert [*rows][5:8] == [TAKE, RESERVE, INSTALLED]
         assert any(row["sales"] and row["requests"] for row in rows.values())
 
 
