@@ -17,10 +17,13 @@ import pytest
 from .clients import SLACK, eventually
 from .ports import free_port
 from .proxy import FaultProxy
+from .tls import Certificate
 
-__all__ = ["ZooKeepers", "missing", "require", "start_server"]
+__all__ = ["TlsZooKeeper", "ZooKeepers", "missing", "require", "start_server"]
 
 JAR = Path("/usr/share/java/zookeeper.jar")
+# TLS needs these parts of Netty, which the manifest of Debian's jar leaves out.
+NETTY = [JAR.with_name(f"netty-{part}.jar") for part in ("codec", "resolver", "transport-native-unix-common")]
 TICK_MS = 200
 LONGEST_MS = round(20 * TICK_MS * SLACK)  # the maximum session timeout
 """By default, ZooKeeper grants session timeouts of 2 to 20 ticks."""
@@ -60,9 +63,10 @@ def start_server(home: Path, settings: list[str]) -> subprocess.Popen[bytes]:
         "-Dzookeeper.admin.enableServer=false",
     ]
     main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+    class_path = os.pathsep.join(map(str, [JAR, *NETTY]))
     with (home / "log").open("ab") as log:
         return subprocess.Popen(
-            ["java", *options, "-cp", str(JAR), main, str(home / "zoo.cfg")], stdout=log, stderr=log
+            ["java", *options, "-cp", class_path, main, str(home / "zoo.cfg")], stdout=log, stderr=log
         )
 
 
@@ -80,6 +84,7 @@ class ZooKeepers:
 
     def __init__(self, count: int = 1, *, partitionable: bool = False, longest_ms: int = LONGEST_MS) -> None:
         self._longest_ms = longest_ms
+        self._settings: list[str] = []  # further lines for zoo.cfg
         self._folder = tempfile.TemporaryDirectory()
         self._ports = [(free_port(), free_port(), free_port()) for _ in range(count)]
         self._processes: list[subprocess.Popen[bytes] | None] = [None] * count
@@ -143,7 +148,7 @@ class ZooKeepers:
                 quorum, election = (self._route(index, member, port) for port in ports)
                 lines.append(f"server.{member}=127.0.0.1:{quorum}:{election}")
             (home / "myid").write_text(str(index))
-        self._processes[index] = start_server(home, lines)
+        self._processes[index] = start_server(home, [*lines, *self._settings])
 
     def log(self, index: int = 0) -> str:
         """The output of a server."""
@@ -187,3 +192,25 @@ class ZooKeepers:
         process = self._processes[index]
         assert process is not None
         os.kill(process.pid, signal.SIGCONT)
+
+
+class TlsZooKeeper(ZooKeepers):
+    """A standalone server that also has a port for TLS.
+
+    Attributes:
+        tls_url: the URL of that port, with the certificate that clients must trust.
+    """
+
+    def __init__(self, certificate: Certificate, longest_ms: int = LONGEST_MS) -> None:
+        super().__init__(longest_ms=longest_ms)
+        port = free_port()
+        self.tls_url = f"zks://127.0.0.1:{port}?ca={certificate.path}"
+        key_store = Path(self._folder.name, "keys.pem")
+        key_store.write_text(Path(certificate.key).read_text() + Path(certificate.path).read_text())
+        self._settings = [
+            "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory",
+            f"secureClientPort={port}",
+            "secureClientPortAddress=127.0.0.1",
+            f"ssl.keyStore.location={key_store}",
+            "ssl.clientAuth=none",
+        ]
