@@ -6,7 +6,6 @@ A server without TLS does not reply to the handshake, because it waits for the e
 from __future__ import annotations
 
 import socket
-import traceback
 from functools import partial
 from typing import Any
 
@@ -40,7 +39,6 @@ def _connect(connection: Any, address: tuple[str, int]) -> None:
     except Exception as error:
         if "imeout" not in type(error).__name__ and "WRONG_VERSION_NUMBER" not in str(error):
             raise
-        _close_eventlet_socket(error.__context__ or error)
         is_plaintext = _is_plaintext_port(address)
     else:
         _known_tls_addresses.add(address)
@@ -62,11 +60,3 @@ def _is_plaintext_port(address: tuple[str, int]) -> bool:
             return sock.recv(1) in (b"+", b"-")
     except OSError:
         return False
-
-
-def _close_eventlet_socket(error: BaseException) -> None:
-    """Close the socket of a failed handshake, which eventlet leaves open. Only the traceback refers to it."""
-    for frame, _ in traceback.walk_tb(error.__traceback__):
-        sock: Any = frame.f_locals.get("self")
-        if type(sock).__name__ == "GreenSSLSocket":
-            sock.close()

@@ -138,6 +138,8 @@ async def in_tasks(lock_type, address, callers):
 def count(library, lock_type, address, folder, reports_engine):
     """Run this process's callers. Return the name of their engine, if ``reports_engine``."""
     warnings.resetwarnings()  # shows all warnings, also those that were hidden for the import of eventlet
+    # eventlet leaves the socket of a timed-out handshake to the garbage collector.
+    warnings.filterwarnings("ignore", r"unclosed <.*GreenSSLSocket", ResourceWarning)
     logging.basicConfig(level=logging.WARNING)
     logging.getLogger("redbolt").addFilter(lambda record: HEARTBEAT_ADVICE not in record.getMessage())
 
