@@ -158,6 +158,8 @@ def test_doctor_hints_at_rival_primaries_of_one_epoch(sentinels, valkeys, epoch)
     assert status == 0
     assert "which it does not reach" in text
     assert ("hint: the sentinels name different primaries" in text) == (epoch == 1)
+    caveat = ", but can have two holders until the sentinels agree" if epoch == 1 else ""
+    assert text.endswith(f"locks work here{caveat}\n")
 
 
 @pytest.mark.parametrize("is_one_primary", [True, False])
