@@ -104,7 +104,8 @@ def reset(target: Any, key: bytes) -> bool:
 
 def examine(url: str) -> dict[str, Any]:
     """Check that a lock can be acquired and released."""
-    lock, problems = _create_lock(url, f"redbolt:doctor:{os.urandom(8).hex()}"), []
+    lock = _create_lock(url, f"redbolt:doctor:{os.urandom(8).hex()}")
+    problems = []
     try:
         with lock:
             pass

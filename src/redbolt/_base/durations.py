@@ -50,7 +50,8 @@ def _parse(text: str) -> float | None:
             return None
         sizes = (604_800, 86_400, 3600, 60, 1)
         return sum(float(number or 0) * size for number, size in zip(iso.groups(), sizes, strict=True))
-    total, offset = 0.0, 0
+    total = 0.0
+    offset = 0
     while offset < len(text):
         part = _NUMBER_WITH_UNIT.match(text, offset)
         if part is None:

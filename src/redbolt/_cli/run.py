@@ -92,7 +92,8 @@ def run(
     # Leave out the command's arguments, which may be secret, and the line number.
     lock._token_label = b":redbolt-run:%b:" % sanitize(os.path.basename(command[0]), 40)
 
-    code, acquired = 0, False
+    code = 0
+    acquired = False
     try:
         acquired = lock.acquire()
         if not acquired:
@@ -179,7 +180,8 @@ class _Command:
     """
 
     def __init__(self, command: Sequence[str], environment: dict[str, str], single_child: bool) -> None:
-        self._command, self._environment = command, environment
+        self._command = command
+        self._environment = environment
         self._single_child = single_child  # whether signals go to the command alone, until `_terminate_all`
         # Receives 0 when the command has exited, or the number of a stop signal.
         self._events: SimpleQueue[int] = SimpleQueue()

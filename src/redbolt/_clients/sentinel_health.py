@@ -23,7 +23,8 @@ class SentinelHealth:
 
     def __init__(self, primary: SentinelPrimary) -> None:
         self.rivals = ""  # the primaries, if the sentinels disagree
-        self._primary, self._mutex = primary, real_lock()
+        self._primary = primary
+        self._mutex = real_lock()
         self._replies: dict[int, tuple[Reply, int]] = {}  # with their times, by the sentinel's position
         self._failed: set[int] = set()  # the sentinels that have failed since the last reply of any
         self._began_ns: dict[str, int] = {}  # for each present trouble

@@ -41,7 +41,8 @@ def tls_settings_fault(options: Mapping[str, Any], error: BaseException) -> str:
             context.set_ciphers(options[setting])
 
         setting = "ssl_certfile, ssl_keyfile or ssl_password"
-        certificate, key = options.get("ssl_certfile") or "", options.get("ssl_keyfile")
+        certificate = options.get("ssl_certfile") or ""
+        key = options.get("ssl_keyfile")
         if certificate or key:
             context.load_cert_chain(certificate, key, options.get("ssl_password") or "")
     except Exception as load_error:

@@ -55,7 +55,8 @@ class SlotRenewal:
         before = self._inner
         if self.is_stopped or before.lost:
             return
-        valid_until_ns, until_ns = before.valid_until_ns, self._until_ns
+        valid_until_ns = before.valid_until_ns
+        until_ns = self._until_ns
         self.begin(before)
 
         # Repeat the holder's calls that reached only the old renewal while the new one was being created.

@@ -41,7 +41,8 @@ class ThreadTracker:
         """The tracker connects on first use. With ``tracking=False``, it uses channels, not CLIENT
         TRACKING.
         """
-        self._engine, self._tracking = engine, tracking
+        self._engine = engine
+        self._tracking = tracking
         self._inbox: list[Event] = []  # the events that `wait` has not returned yet
         self._deadlines: list[int] = []  # the sorted deadlines for calling `run_timers`
         self._watched: dict[int, tuple[int, int]] = {}  # maps a descriptor to its node index and events

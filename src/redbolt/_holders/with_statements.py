@@ -135,7 +135,8 @@ class _Probe:
 
 def can_detect_interrupted_exit() -> bool:
     """Return whether interrupted ``with`` and ``async with`` exits can be detected on this Python version."""
-    in_thread, in_task = _Probe(), _Probe()
+    in_thread = _Probe()
+    in_task = _Probe()
     with in_thread:
         pass
     with suppress(StopIteration):

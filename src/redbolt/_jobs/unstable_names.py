@@ -65,7 +65,8 @@ def _has_memory_address(text: str, source: object) -> bool:
 
 def _reachable_objects(source: object) -> Iterator[object]:
     """Yield an object and the data that it refers to, breadth first."""
-    queue, seen = [source], set()
+    queue = [source]
+    seen = set()
     for item in queue:
         if id(item) not in seen:
             seen.add(id(item))

@@ -20,7 +20,8 @@ def make_certificate(folder: str) -> tuple[str, str]:
     openssl = shutil.which("openssl")
     if openssl is None:
         raise FileNotFoundError("certificates are created by the openssl command, which is not installed")
-    certificate, key = f"{folder}/tls.crt", f"{folder}/tls.key"
+    certificate = f"{folder}/tls.crt"
+    key = f"{folder}/tls.key"
     argv = [
         openssl,
         "req",

@@ -118,7 +118,8 @@ class Supervisor:
         os.write(self.stream, json.dumps({"id": request["id"], **result}).encode() + b"\n")
 
     def execute(self, request: dict[str, Any]) -> dict[str, Any]:
-        action, index = request["do"], request["node"]
+        action = request["do"]
+        index = request["node"]
         if action == "open":
             os.mkdir(request["folder"], 0o700)
             self.folder = request["folder"]

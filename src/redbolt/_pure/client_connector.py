@@ -106,7 +106,8 @@ class ClientConnector:
 
     def begin(self, address: tuple[str, int] | None = None) -> ConnectAttempt:
         """Open a connection as soon as fewer than four others are being opened."""
-        attempt, workers = ConnectAttempt(address), self.workers
+        attempt = ConnectAttempt(address)
+        workers = self.workers
         self._queue.append(attempt)
         if len(workers) < _MAX_THREADS:
             worker = object()
@@ -121,7 +122,8 @@ class ClientConnector:
         return attempt
 
     def _run_worker(self, worker: object) -> None:
-        queue, workers = self._queue, self.workers
+        queue = self._queue
+        workers = self.workers
         while True:
             workers[worker] = None
             try:
@@ -202,7 +204,8 @@ class ClientConnector:
 
     def _cause_of(self, error: BaseException) -> str:
         """Describe an error. Its message is included only for exception classes that do not leak secrets."""
-        name, module = type(error).__name__, type(error).__module__.split(".")[0]
+        name = type(error).__name__
+        module = type(error).__module__.split(".")[0]
         if isinstance(error, (_UnusableConnectionError, LookupError)):
             return str(error)
         if fault := self._dialer.tls_fault(error):

@@ -47,7 +47,8 @@ def start_handshake(conn: Connection) -> bool:
     """Send a new connection's handshake. Return False if no commands are needed. The caller holds
     the connection's mutex.
     """
-    node, tracking = conn.node, conn.conn_set.tracking
+    node = conn.node
+    tracking = conn.conn_set.tracking
     is_tracker = tracking is not None
     steps = _TRACKER_STEPS if is_tracker else _STEPS
     for arguments in node.config.handshake(

@@ -152,7 +152,8 @@ class RenewalScheduler:
 
     def drop_closed_sockets(self) -> None:
         """Discard the connections whose file descriptors the application has closed."""
-        conn_set, now = self.conn_set, now_ns()
+        conn_set = self.conn_set
+        now = now_ns()
         for conn in () if conn_set is None else list(conn_set.conns):
             if conn_set is not None and conn is not None and conn.was_closed_by_application():
                 conn.end(CLOSED_BY_APPLICATION)
@@ -335,7 +336,8 @@ class RenewalScheduler:
 
     def _pop_due(self) -> list[Renewal]:
         """Remove the leases that are due from the heap, at most `_MAX_BATCH`, and return them."""
-        heap, now = self._heap, now_ns()
+        heap = self._heap
+        now = now_ns()
         due: list[Renewal] = []
         while heap and len(due) < _MAX_BATCH:
             renewal = self._lease_of(heap[0])
@@ -615,7 +617,8 @@ class RenewalScheduler:
 
     def _time_out_requests(self) -> None:
         """Count a fault for each node that has not answered a request in time."""
-        requests, now = self._requests, now_ns()
+        requests = self._requests
+        now = now_ns()
         while requests and (requests[0][_REQUEST].closed or requests[0][_DUE_NS] <= now):
             _, _, request = heappop(requests)
             if request.closed:
@@ -711,7 +714,8 @@ class RenewalScheduler:
 
     def _check_reply_timeout(self) -> None:
         """Mark nodes with an overdue reply as unresponsive, and abandon connections that stay silent."""
-        conn_set, now = self.conn_set, now_ns()
+        conn_set = self.conn_set
+        now = now_ns()
         if conn_set is None:
             return
         for conn in list(conn_set.conns):
@@ -734,7 +738,9 @@ class RenewalScheduler:
 
     def _schedule_next_run(self) -> None:
         """Set the time at which `do_work` has to run next."""
-        heap, requests, now = self._heap, self._requests, now_ns()
+        heap = self._heap
+        requests = self._requests
+        now = now_ns()
         while heap and self._lease_of(heap[0]) is None:
             heappop(heap)
         while requests and requests[0][_REQUEST].closed:

@@ -58,7 +58,8 @@ def error_for(
     reply: str, profile: StockProfile, request: StockRequest, order: bytes = b"", customer: bytes = b""
 ) -> Exception:
     """Build the exception for a reply other than DONE. The scripts' headers document the replies."""
-    errors, name = profile.spec.errors, profile.name
+    errors = profile.spec.errors
+    name = profile.name
     status, _, details = reply.partition(" ")
 
     if status == "LOCKED":
@@ -105,7 +106,8 @@ def _shortage_error(
     status: str, balances: dict[Any, int], profile: StockProfile, order: bytes, customer: bytes
 ) -> Exception:
     """Build the error for insufficient stock, an exceeded customer limit, or a refund above the sale."""
-    errors, name = profile.spec.errors, profile.name
+    errors = profile.spec.errors
+    name = profile.name
     short = {article: -balance for article, balance in balances.items() if balance < 0}
     listed = [
         f"{shortfall} of {article!r}"

@@ -39,11 +39,9 @@ class Validity:
     """
 
     def __init__(self, connected_ns: int, negotiated_timeout_ns: int, requested_timeout_ns: int) -> None:
-        self._leader_contact_ns, self._negotiated_timeout_ns, self._requested_timeout_ns = (
-            connected_ns,
-            negotiated_timeout_ns,
-            requested_timeout_ns,
-        )
+        self._leader_contact_ns = connected_ns
+        self._negotiated_timeout_ns = negotiated_timeout_ns
+        self._requested_timeout_ns = requested_timeout_ns
         self._requests: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_PER_TIMEOUT)
 
     def record_reply(self, sent_ns: int, replied_ns: int) -> None:

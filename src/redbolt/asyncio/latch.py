@@ -39,7 +39,8 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
             ValueError, TypeError: the count must be above 0; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
+        lock = self._lock
+        engine = loop_engine(self._lock._lock_engine)
         return await run_async(set_count(lock, engine, count), engine)
 
     async def count_down(self) -> int:
@@ -51,7 +52,8 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type. It is
                 not known whether the count was decremented.
         """
-        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
+        lock = self._lock
+        engine = loop_engine(self._lock._lock_engine)
         return await run_async(count_down(lock, engine), engine)
 
     async def count(self) -> int:
@@ -60,7 +62,8 @@ class CountDownLatch(CounterBase):
         Raises:
             NodesUnavailable, SetupError: the server did not reply, or the key has the wrong Redis type.
         """
-        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
+        lock = self._lock
+        engine = loop_engine(self._lock._lock_engine)
         return await run_async(read_count(lock, engine), engine)
 
     async def wait(self, timeout: Seconds | None = None) -> bool:
@@ -76,6 +79,7 @@ class CountDownLatch(CounterBase):
             NodesUnavailable, SetupError: as for `Lock.acquire`.
             ValueError, TypeError: the timeout is invalid; nothing was sent.
         """
-        lock, engine = self._lock, loop_engine(self._lock._lock_engine)
+        lock = self._lock
+        engine = loop_engine(self._lock._lock_engine)
         options = lock._acquire_options(None, None, timeout, None, {})
         return await run_async(wait_for_zero(lock, engine, options), engine)

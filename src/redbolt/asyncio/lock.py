@@ -98,10 +98,8 @@ class RedLock(QuorumLock, Lock):
             NodesUnavailable, SetupError: the last attempt reached no quorum of servers.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        spec, engine = (
-            self._resource_spec(resource, ttl_ms),
-            loop_engine(self._lock_engine),
-        )
+        spec = self._resource_spec(resource, ttl_ms)
+        engine = loop_engine(self._lock_engine)
         return make_grant(
             await run_async(
                 acquire_key(self._lock_engine, engine, spec, self._manager_retry, None, []), engine

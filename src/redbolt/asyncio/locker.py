@@ -94,5 +94,6 @@ class Locker(Keys):
             NodesUnavailable, SetupError: too few servers answered.
             ValueError, TypeError: an argument is invalid; nothing was sent.
         """
-        engine, length_ms = loop_engine(self._engine_for(key)), lease_ms(seconds, DRIFT_FACTOR, "seconds")
+        engine = loop_engine(self._engine_for(key))
+        length_ms = lease_ms(seconds, DRIFT_FACTOR, "seconds")
         return await run_async(self._by_key.extend(engine, key, token, length_ms), engine)
