@@ -141,5 +141,8 @@ def set_holder(held: Held, token: bytes) -> None:
     if label is None:
         held.host, held.pid = read_client_id(token) or (None, None)
         return
-    held.host, held.pid, held.caller, held.place = label.host, label.pid, label.caller or None, label.place
+    held.host = label.host
+    held.pid = label.pid
+    held.caller = label.caller or None
+    held.place = label.place
     held.since = datetime.fromtimestamp(label.since, UTC).isoformat().replace("+00:00", "Z")

@@ -136,7 +136,8 @@ def _record(created: float, node: Node, peer: str, reason: str | None) -> loggin
     )
     record = _log.makeRecord(_log.name, logging.DEBUG, __file__, 0, message, args, None)
     record.relativeCreated -= (record.created - created) * 1000
-    record.created, record.msecs = created, created % 1 * 1000 // 1
+    record.created = created
+    record.msecs = created % 1 * 1000 // 1
     return record
 
 

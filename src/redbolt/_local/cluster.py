@@ -62,7 +62,8 @@ class LocalCluster(LocalNodes):
         return self
 
     def _form_cluster(self) -> None:
-        nodes, count = list(self), self.primaries
+        nodes = list(self)
+        count = self.primaries
         for index, node in enumerate(nodes):
             send_command(node, "CLUSTER", "SET-CONFIG-EPOCH", index + 1)
             if index < count:

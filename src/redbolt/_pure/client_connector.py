@@ -118,7 +118,8 @@ class ClientConnector:
                 workers.pop(worker, None)
                 if not isinstance(error, RuntimeError):
                     raise
-                attempt.cause, attempt.done = str(error), True  # no thread can be started
+                attempt.cause = str(error)  # no thread can be started
+                attempt.done = True
         return attempt
 
     def _run_worker(self, worker: object) -> None:

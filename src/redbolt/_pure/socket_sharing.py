@@ -73,7 +73,8 @@ class SocketSharing:
         for other, last_polled_ns in self.waiters.copy().items():
             if other is conn:
                 break
-            ahead += now - last_polled_ns < STALLED_WAITER_NS
+            if now - last_polled_ns < STALLED_WAITER_NS:
+                ahead += 1
         return ahead
 
     def must_wait(self, conn: ConnectionOpener, now: int) -> bool:
