@@ -260,7 +260,7 @@ PUSHES = {
         b"|1\r\n$10\r\ninvalidate\r\n*1\r\n$4\r\nname\r\n" + push("invalidate", [KEY]),
         [KEY],
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("data", "keys"), PUSHES.values(), ids=PUSHES)

@@ -54,7 +54,7 @@ __all__ = [
     "scaled_ns",
     "this_task",
     "wait_until_keys_gone",
-]  # fmt: skip
+]
 
 T = TypeVar("T")
 
@@ -347,7 +347,7 @@ class LoopClient:
         votes = self.engine.votes()
         future = self.connections.request(
             votes, command, key, args, self._quorum_or_majority(quorum), scaled_ns(limit), **options
-        )  # fmt: skip
+        )
         return LoopRequest(votes, future, False)
 
     def cancel(self, request: LoopRequest) -> None:

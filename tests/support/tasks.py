@@ -34,7 +34,7 @@ __all__ = [
     "is_refused_to_other_task",
     "run_in_other_task",
     "wait_for_all_nodes",
-]  # fmt: skip
+]
 
 T = TypeVar("T")
 AnyLock: TypeAlias = Lock | RedLock | ReentrantLock

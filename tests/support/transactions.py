@@ -33,7 +33,7 @@ __all__ = [
     "run_commit_script",
     "sell",
     "wait_until_lock_free",
-]  # fmt: skip
+]
 
 APIS = ("threads", "tasks")
 LOCK_TYPES = ("Lock", "ReentrantLock")

@@ -16,7 +16,7 @@ __all__ = [
     "warn_of_ignored_defaults",
     "warn_of_unsupported_defaults",
     "without_defaults",
-]  # fmt: skip
+]
 
 # The only options inherited from a `Connected` passed as the server.
 _INHERITED_OPTIONS: Final = "prefix", "schema"

@@ -35,7 +35,7 @@ __all__ = [
     "watch_block",
     "watch_statement",
     "watched_exit",
-]  # fmt: skip
+]
 
 F = TypeVar("F", bound=Callable[..., Any])
 

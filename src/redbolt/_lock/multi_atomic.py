@@ -49,7 +49,7 @@ __all__ = [
     "prepare_joint_attempt",
     "release_atomically",
     "undo_attempt",
-]  # fmt: skip
+]
 
 LockLeasePairs: TypeAlias = Sequence[tuple[LockBase, Lease]]
 """A sequence of (lock, lease) pairs."""

@@ -39,7 +39,7 @@ from redbolt._operations.leases import (
     note_release,
     prepare_first_attempt,
     queue_of,
-)  # fmt: skip
+)
 from redbolt._operations.lock_protocols import BlockingLock, RedisLock
 from redbolt._operations.release import release
 from redbolt._operations.unconfirmed import send_release
@@ -79,7 +79,7 @@ __all__ = [
     "release_lease",
     "send_first_attempt",
     "watch_block",
-]  # fmt: skip
+]
 
 
 # Cython implementation: `is_held` in _core/steps.pxi.

@@ -84,7 +84,7 @@ class Writer:
         "_write",
         "_writers",
         "is_nested",
-    )  # fmt: skip
+    )
 
     def __init__(self, sender: Sender, key: bytes, token: bytes, node_timeout_ns: EncodedTimeout) -> None:
         self._key = key

@@ -41,7 +41,7 @@ __all__ = [
     "enable_keepalive",
     "error_message",
     "is_self_connected",
-]  # fmt: skip
+]
 
 RESOLVING: Final = 0
 CONNECTING: Final = 1
