@@ -132,6 +132,7 @@ class Program:
             if not isinstance(error, (AssertionError, redbolt.LockError)) or not self._has_stalled():
                 raise
             self.setting.counts["ended by a stall"] += 1
+            print(f"ended by a stall: {error!r}")
 
     def _has_stalled(self):
         ended = ThreadTimestamp.now()
