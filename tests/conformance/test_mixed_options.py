@@ -68,6 +68,42 @@ def test_max_hold_of_the_giver_does_not_return_after_a_nested_acquire(scenario, 
         holder.do(adopter.release)
 
 
+@rule("keys", features={"re-entry", "hand_over", "on_lost"})
+@pytest.mark.parametrize("adopter_renews", [True, False])
+def test_release_by_the_adopter_leaves_a_later_acquire_its_on_lost(scenario, clock, adopter_renews):
+    calls = []
+    giver = lock_with(scenario, on_lost=lambda lease, reason: calls.append(reason))
+    adopter = lock_with(scenario, on_lost=None, timeout=60, renew=adopter_renews)
+    with scenario.caller() as holder:
+        assert holder.do(giver.acquire)
+        holder.do(lambda: adopter.adopt(giver.lease.hand_over()))
+        assert holder.do(giver.acquire)
+        holder.do(adopter.release)
+        lose_all_locks(scenario, clock)
+        eventually(lambda: calls, what="on_lost is called")
+        with pytest.raises(LockLost):
+            holder.do(giver.release)
+
+
+@rule(features={"re-entry", "hand_over"})
+@pytest.mark.parametrize(
+    ("releaser", "lease"), [("adopter", 600), ("giver", 600), ("inner", 60), ("earlier adopter", 60)]
+)
+def test_release_ends_an_adopted_acquire_only_through_its_own_locks(scenario, releaser, lease):
+    """Through another lock, a release ends the latest acquire."""
+    timeouts = {"giver": 60, "earlier adopter": 20, "adopter": 30, "inner": 600}
+    locks = {name: lock_with(scenario, timeout=timeout) for name, timeout in timeouts.items()}
+    with scenario.caller() as holder:
+        assert holder.do(locks["giver"].acquire)
+        holder.do(lambda: locks["earlier adopter"].adopt(locks["giver"].lease.hand_over()))
+        holder.do(lambda: locks["adopter"].adopt(locks["earlier adopter"].lease.hand_over()))
+        assert holder.do(locks["inner"].acquire)
+        holder.do(locks[releaser].release)
+        assert lease / 2 < holder.do(locks["inner"].left) <= lease
+        holder.do(locks["inner"].release)
+    assert scenario.is_free()
+
+
 @rule("keys", lambda lock_type: lock_type.class_name in ("Lock", "RedLock"))
 @pytest.mark.parametrize("was_released", [True, False])
 def test_shared_object_keeps_a_lost_lease_for_its_holder_only_until_the_release(scenario, was_released):

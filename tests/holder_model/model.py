@@ -41,6 +41,7 @@ class Hold:
     renewed_until: float
     is_local: bool = False
     extended_until: float = -inf
+    adopter: Options | None = None
 
 
 class Model:
@@ -78,7 +79,7 @@ class Model:
 
     def release(self, now, options):
         self._note_renewals(now)
-        equal = [index for index, hold in enumerate(self.holds) if hold.options == options]
+        equal = [index for index, hold in enumerate(self.holds) if options in (hold.options, hold.adopter)]
         ended = self.holds.pop(equal[-1] if equal else -1)
         if self.holds:
             self._restart(
@@ -98,6 +99,7 @@ class Model:
         self._note_renewals(now)
         self.longest_lease = max(self.longest_lease, options.lease)
         for hold in self.holds:
+            hold.adopter = options
             if options.renewed_for > 0:
                 hold.options, hold.renewed_until = options, now + options.renewed_for
             elif hold.renewed_until > -inf:
