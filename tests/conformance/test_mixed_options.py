@@ -104,6 +104,20 @@ def test_release_ends_an_adopted_acquire_only_through_its_own_locks(scenario, re
     assert scenario.is_free()
 
 
+@rule("keys", features={"re-entry", "hand_over"})
+def test_adopter_releases_its_own_acquire_before_an_adopted_one(scenario):
+    outer = lock_with(scenario, timeout=60)
+    inner = lock_with(scenario, timeout=600)
+    with scenario.caller() as holder:
+        assert holder.do(outer.acquire)
+        assert holder.do(inner.acquire)
+        holder.do(lambda: outer.adopt(outer.lease.hand_over()))
+        holder.do(outer.release)
+        assert holder.do(inner.left) > 300
+        holder.do(inner.release)
+    assert scenario.is_free()
+
+
 @rule("keys", lambda lock_type: lock_type.class_name in ("Lock", "RedLock"))
 @pytest.mark.parametrize("was_released", [True, False])
 def test_shared_object_keeps_a_lost_lease_for_its_holder_only_until_the_release(scenario, was_released):

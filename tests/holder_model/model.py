@@ -79,8 +79,9 @@ class Model:
 
     def release(self, now, options):
         self._note_renewals(now)
-        equal = [index for index, hold in enumerate(self.holds) if options in (hold.options, hold.adopter)]
-        ended = self.holds.pop(equal[-1] if equal else -1)
+        equal = [index for index, hold in enumerate(self.holds) if hold.options == options]
+        adopted = [index for index, hold in enumerate(self.holds) if hold.adopter == options]
+        ended = self.holds.pop(max(equal or adopted, default=-1))
         if self.holds:
             self._restart(
                 now, ended.is_local and any(hold.options.covers(ended.options) for hold in self.holds)
