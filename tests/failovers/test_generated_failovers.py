@@ -106,6 +106,21 @@ def test_only_the_grace_period_stalls_and_killed_connections_excuse_a_call(call,
 
 
 @pytest.mark.parametrize(
+    ("error", "kill", "is_excused"),
+    [
+        ("ConnectionError: Connection closed by server.", (15.98, 15.99), True),
+        ("ConnectionError: Connection closed by server.", (15.1, 15.11), False),
+        ("ConnectionError: Connection closed by server.", (16.01, 16.02), False),
+        ("NodesUnavailable: no answer", (15.98, 15.99), False),
+        (None, (15.98, 15.99), False),
+    ],
+)
+def test_kill_excuses_a_wait_only_if_the_clients_own_error_ends_it_at_once(error, kill, is_excused):
+    wait = Call("wait", 15, 16, None, None, error, 0)
+    assert verdicts.is_ended_by_kill(wait, *kill) == is_excused
+
+
+@pytest.mark.parametrize(
     ("facts", "verdict", "attempts"),
     [
         ({"judged": 9}, runs.PASSED, 1),

@@ -39,6 +39,17 @@ def has_failed(call: Call) -> bool:
     return call.error is not None or (call.action != "release" and not call.result)
 
 
+def is_ended_by_kill(call: Call, start: float, end: float) -> bool:
+    """Whether a failed call may have had its connection closed under it, between two times."""
+    if end < call.began or call.ended < start:
+        return False
+    if call.action == "acquire":  # a single attempt
+        return True
+    # After `install()`, a client without retries raises this error at once, as it does without redbolt.
+    is_clients_error = (call.error or "").startswith("ConnectionError:")
+    return call.action == "wait" and is_clients_error and call.ended <= end + MAX_STALL
+
+
 def is_judged(call: Call, stalled: Stalled, disconnects: list[float]) -> bool:
     """Whether the guarantee covers the call, and its outcome is known and not the machine's fault."""
     seconds = age(call, stalled)
@@ -49,8 +60,8 @@ def is_judged(call: Call, stalled: Stalled, disconnects: list[float]) -> bool:
     if call.action == "release" and any(call.began - 0.1 <= at <= call.ended for at in disconnects):
         return False  # a release whose reply is lost may be unconfirmed
     kills = zip(disconnects[::2], disconnects[1::2], strict=False)  # when each began and ended
-    if call.action == "acquire" and any(call.began <= end and start <= call.ended for start, end in kills):
-        return False  # a single attempt fails if its connection is closed under it
+    if any(is_ended_by_kill(call, start, end) for start, end in kills):
+        return False
     # A server that has timed out is skipped for a while, so a stall just before the call counts too.
     return max(call.queued, stalled(call.began - NODE_TIMEOUT, call.ended)) < MAX_STALL
 
