@@ -215,12 +215,18 @@ class CaseRun:
         return bool(is_released) and use.name in self.contender_uses
 
     @property
+    def retries_at_hung_primary(self):
+        return self.case.fault == "cluster_failover_silent" and self.case.moment == "repeats_release"
+
+    @property
     def free_within(self):
-        is_retried_there = (self.case.fault, self.case.moment) == (
-            "cluster_failover_silent",
-            "repeats_release",
-        )
-        return FREE_AFTER_HUNG_PRIMARY if is_retried_there else FREE_WITHIN
+        return FREE_AFTER_HUNG_PRIMARY if self.retries_at_hung_primary else FREE_WITHIN
+
+    def confirmed_from(self, use):
+        """The time after which a retry of this use's release must succeed."""
+        if use is self.released and self.retries_at_hung_primary:
+            return max(self.normal_from, use.leaving + FREE_AFTER_HUNG_PRIMARY + self.slack)
+        return self.normal_from
 
     def free_by(self, use):
         reachable = self.reachable if use is self.released else self.fault_ended

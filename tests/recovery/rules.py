@@ -71,7 +71,7 @@ def new_calls_succeed(run):
     for use in run.subject.uses:
         has_failed = use in run.uncontended_calls and use.began > normal_from and not use.has_succeeded
         has_failed |= bool(use.error) and (use.leaving or 0) > normal_from and not use.lost
-        if has_failed or (use.unconfirmed or 0) > normal_from:
+        if has_failed or (use.unconfirmed or 0) > run.confirmed_from(use):
             yield f"a call failed that began after {offset(run, normal_from)}: {describe(run, use)}"
 
 
