@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 import redbolt
+from redbolt._base.clock import now_ns
 from redbolt._clients.discovery import log_new_primary
 from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster
@@ -61,6 +62,13 @@ def first_primary(server):
     return next(int(row[2][1]) for row in send_command(server, "CLUSTER", "SLOTS") if row[0] == 0)
 
 
+def wait_until_lookups_end(lock):
+    """The last probe's lookup may still run, and would give its outdated answer to the next call."""
+    topology = lock._lock_engine._cluster
+    topology.refresh()  # waits for a running lookup
+    eventually(lambda: now_ns() > topology.refreshed_ns + 200_000_000, 10)
+
+
 @pytest.mark.slow
 @pytest.mark.gate
 @each_api
@@ -78,6 +86,7 @@ def test_idle_worker_finds_and_logs_the_new_primary_of_a_cluster(actors, clock, 
             assert not answers(lock)
             clock(1)
         eventually(lambda: clock(60) or not lock._lock_engine.unavailable(), 10)
+        wait_until_lookups_end(lock)
         send_command(new, "CLUSTER", "FAILOVER", "TAKEOVER")
         eventually(lambda: all(first_primary(each) == new.port for each in others), 20)
 
