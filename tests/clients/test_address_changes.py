@@ -8,6 +8,7 @@ import pytest
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt._clients.discovery import log_new_primary
+from redbolt._engine.slot_engine import _MIN_REFRESH_INTERVAL_NS
 from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
@@ -66,7 +67,7 @@ def wait_until_lookups_end(lock):
     """The last probe's lookup may still run, and would give its outdated answer to the next call."""
     topology = lock._lock_engine._cluster
     topology.refresh()  # waits for a running lookup
-    eventually(lambda: now_ns() > topology.refreshed_ns + 200_000_000, 10)
+    eventually(lambda: now_ns() > topology.refreshed_ns + 2 * _MIN_REFRESH_INTERVAL_NS, 10)
 
 
 @pytest.mark.slow

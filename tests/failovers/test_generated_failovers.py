@@ -80,6 +80,9 @@ def verdict_on(
     return getattr(verdicts.violation(call), "kind", "kept")
 
 
+FAILED_WAIT = {"action": "wait", "result": None, "error": "ConnectionError: Connection closed by server."}
+
+
 @pytest.mark.parametrize(
     ("call", "verdict"),
     [
@@ -96,6 +99,9 @@ def verdict_on(
         ({"began": 15.0, "result": None, "kill": (15.05, 15.06)}, "not judged"),
         ({"began": 15.0, "result": None, "kill": (14.95, 14.99)}, "availability"),
         ({"began": 15.0, "is_on_primary": False, "kill": (15.05, 15.06)}, "safety"),
+        ({"began": 15.0, "is_on_primary": False, "action": "wait", "kill": (15.05, 15.06)}, "safety"),
+        ({"began": 15.0, **FAILED_WAIT, "kill": (15.05, 15.06)}, "not judged"),
+        ({"began": 15.0, **FAILED_WAIT}, "availability"),
         ({"began": 15.0, "result": None, "action": "release"}, "kept"),
         ({"began": 15.0, "result": None, "action": "release", "error": "LockLost"}, "availability"),
         ({"began": 15.0, "result": None, "error": "NodesUnavailable", "stall": (14.5, 15)}, "not judged"),
