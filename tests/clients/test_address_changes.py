@@ -1,11 +1,14 @@
-"""The first call of a worker that was idle while its server hung or was replaced."""
+"""The first calls of a worker after its server has hung or was replaced."""
 
+import asyncio
 import logging
 from contextlib import suppress
+from uuid import uuid4
 
 import pytest
 
 import redbolt
+import redbolt.asyncio
 from redbolt._base.clock import now_ns
 from redbolt._clients.discovery import log_new_primary
 from redbolt._engine.slot_engine import _MIN_REFRESH_INTERVAL_NS
@@ -13,8 +16,9 @@ from redbolt._local.clients import send_command
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
+from tests.support.event_loops import eventually_async, on_loop, run_loop_iterations
 from tests.support.proxy import FaultProxy
-from tests.support.scripted_sentinels import scripted_service  # noqa: F401
+from tests.support.scripted_sentinels import ScriptedSentinel, scripted_service  # noqa: F401
 
 NAME = "{b}order"  # its slot belongs to the first primary
 
@@ -121,5 +125,44 @@ def test_probe_of_a_hung_primary_does_not_delay_the_move(service, make, clock, m
 
         sentinel.fail_over(service.new)
 
-        eventually(lambda: not is_left_out(lock))
-        assert lock.locked()
+        eventually(lambda: not lock._lock_engine.unavailable())
+        assert service.lock(sentinel).locked()
+
+
+@pytest.mark.gate
+def test_call_does_not_wait_for_an_overdue_reply_of_the_former_primary(service, make):
+    with FaultProxy(service.old) as proxy:
+        sentinel = service.sentinels[0]
+        sentinel.name_primary(proxy, 1)
+        patient = service.lock_on_old(sentinel)
+        proxy.blackhole()
+        assert not answers(make(service.url(sentinel), node_timeout=0.2))
+
+        sentinel.fail_over(service.new)
+
+        eventually(lambda: not patient._lock_engine.unavailable())
+        assert patient.locked()
+
+
+@on_loop
+async def test_task_still_gets_a_timely_reply_of_the_former_primary(valkeys, engine_kind):
+    old, new = valkeys[:2]
+    raw(new, "SET", "name", "other")
+    with FaultProxy(old) as proxy, ScriptedSentinel(uuid4().hex, proxy) as sentinel:
+        url = f"sentinel://{sentinel.host}:{sentinel.port}/{sentinel.service}?sentinel_socket_timeout=30"
+        lock = redbolt.asyncio.Lock(url, "name", engine=engine_kind, node_timeout=30)
+        assert not await lock.locked()
+        await eventually_async(sentinel.subscriptions)
+        proxy.hold()
+        before_move = asyncio.create_task(lock.locked())
+        await run_loop_iterations()
+
+        sentinel.fail_over(new)
+        await asyncio.to_thread(sentinel.wait_until_heard)
+        after_move = asyncio.create_task(lock.locked())
+        await run_loop_iterations(10)
+        proxy.clear_faults()
+
+        assert not await before_move
+        assert await after_move
+        redbolt.close()
