@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -144,25 +145,72 @@ def test_call_does_not_wait_for_an_overdue_reply_of_the_former_primary(service, 
         assert patient.locked()
 
 
-@on_loop
-async def test_task_still_gets_a_timely_reply_of_the_former_primary(valkeys, engine_kind):
-    old, new = valkeys[:2]
+@asynccontextmanager
+async def primary_behind_proxy(old, new, engine_kind):
+    """Yield the proxy, its sentinel, and a factory of locks for tasks. Only ``new`` has their key."""
     raw(new, "SET", "name", "other")
     with FaultProxy(old) as proxy, ScriptedSentinel(uuid4().hex, proxy) as sentinel:
         url = f"sentinel://{sentinel.host}:{sentinel.port}/{sentinel.service}?sentinel_socket_timeout=30"
-        lock = redbolt.asyncio.Lock(url, "name", engine=engine_kind, node_timeout=30)
-        assert not await lock.locked()
+        make = partial(redbolt.asyncio.Lock, url, "name", engine=engine_kind, node_timeout=30)
+        assert not await make().locked()
         await eventually_async(sentinel.subscriptions)
+        yield proxy, sentinel, make
+        redbolt.close()
+
+
+@on_loop
+async def test_task_still_gets_a_timely_reply_of_the_former_primary(valkeys, engine_kind):
+    old, new = valkeys[:2]
+    async with primary_behind_proxy(old, new, engine_kind) as (proxy, sentinel, make):
         proxy.hold()
-        before_move = asyncio.create_task(lock.locked())
+        before_move = asyncio.create_task(make().locked())
         await run_loop_iterations()
 
         sentinel.fail_over(new)
         await asyncio.to_thread(sentinel.wait_until_heard)
-        after_move = asyncio.create_task(lock.locked())
+        after_move = asyncio.create_task(make().locked())
         await run_loop_iterations(10)
         proxy.clear_faults()
 
         assert not await before_move
         assert await after_move
-        redbolt.close()
+
+
+@on_loop
+async def test_overdue_reply_of_the_former_primary_does_not_fail_a_later_call(valkeys, monkeypatch):
+    monkeypatch.setattr("redbolt._pure.connection._SILENCE_TIMEOUT_NS", 600_000_000_000)
+    old, new = valkeys[:2]
+    async with primary_behind_proxy(old, new, "pure") as (proxy, sentinel, make):
+        proxy.hold()
+        overdue = asyncio.create_task(make(node_timeout=0.2).locked())
+        before_move = asyncio.create_task(make().locked())
+        with pytest.raises(redbolt.NodesUnavailable):
+            await overdue
+
+        sentinel.fail_over(new)
+        await eventually_async(lambda: not make()._lock_engine.unavailable())
+        after_move = asyncio.create_task(make().locked())
+        await run_loop_iterations(10)
+        proxy.clear_faults()
+
+        assert not await before_move
+        assert await after_move
+
+
+@on_loop
+async def test_call_queued_in_a_blocked_loop_survives_the_move(valkeys, engine_kind, clock, background):
+    old, new = valkeys[:2]
+    async with primary_behind_proxy(old, new, engine_kind) as (proxy, sentinel, make):
+
+        async def block_and_call():
+            sentinel.fail_over(new)
+            sentinel.wait_until_heard()
+            background.submit(clock, 4).result(10)  # in this thread, it would run the loop's timers
+            return await make().locked()
+
+        await asyncio.gather(make().locked(), make().locked())  # the loop now batches its commands
+        proxy.delay(0.01, 0.01)
+
+        replies = await asyncio.gather(make(node_timeout=3).locked(), block_and_call())
+
+        assert replies == [False, True]
