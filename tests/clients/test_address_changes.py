@@ -145,17 +145,28 @@ def test_call_does_not_wait_for_an_overdue_reply_of_the_former_primary(service, 
         assert patient.locked()
 
 
+def url_of(sentinel):
+    return f"sentinel://{sentinel.host}:{sentinel.port}/{sentinel.service}?sentinel_socket_timeout=30"
+
+
 @asynccontextmanager
 async def primary_behind_proxy(old, new, engine_kind):
     """Yield the proxy, its sentinel, and a factory of locks for tasks. Only ``new`` has their key."""
     raw(new, "SET", "name", "other")
     with FaultProxy(old) as proxy, ScriptedSentinel(uuid4().hex, proxy) as sentinel:
-        url = f"sentinel://{sentinel.host}:{sentinel.port}/{sentinel.service}?sentinel_socket_timeout=30"
-        make = partial(redbolt.asyncio.Lock, url, "name", engine=engine_kind, node_timeout=30)
+        make = partial(redbolt.asyncio.Lock, url_of(sentinel), "name", engine=engine_kind, node_timeout=30)
         assert not await make().locked()
         await eventually_async(sentinel.subscriptions)
         yield proxy, sentinel, make
         redbolt.close()
+
+
+async def ask_before_held_replies_arrive(lock, proxy):
+    """Begin ``locked()``, let the proxy forward what it holds, and return the answer."""
+    call = asyncio.create_task(lock.locked())
+    await run_loop_iterations(10)
+    proxy.clear_faults()
+    return await call
 
 
 @on_loop
@@ -168,12 +179,9 @@ async def test_task_still_gets_a_timely_reply_of_the_former_primary(valkeys, eng
 
         sentinel.fail_over(new)
         await asyncio.to_thread(sentinel.wait_until_heard)
-        after_move = asyncio.create_task(make().locked())
-        await run_loop_iterations(10)
-        proxy.clear_faults()
 
+        assert await ask_before_held_replies_arrive(make(), proxy)
         assert not await before_move
-        assert await after_move
 
 
 @on_loop
@@ -189,12 +197,9 @@ async def test_overdue_reply_of_the_former_primary_does_not_fail_a_later_call(va
 
         sentinel.fail_over(new)
         await eventually_async(lambda: not make()._lock_engine.unavailable())
-        after_move = asyncio.create_task(make().locked())
-        await run_loop_iterations(10)
-        proxy.clear_faults()
 
+        assert await ask_before_held_replies_arrive(make(), proxy)
         assert not await before_move
-        assert await after_move
 
 
 @on_loop
@@ -214,3 +219,31 @@ async def test_call_queued_in_a_blocked_loop_survives_the_move(valkeys, engine_k
         replies = await asyncio.gather(make(node_timeout=3).locked(), block_and_call())
 
         assert replies == [False, True]
+
+
+@on_loop
+async def test_redlock_keeps_its_token_on_a_node_that_answers_late_and_moves(valkeys, clock, monkeypatch):
+    monkeypatch.setattr("redbolt._pure.connection._SILENCE_TIMEOUT_NS", 600_000_000_000)
+    old, new, second, third = valkeys[:4]
+    with FaultProxy(old) as proxy, ScriptedSentinel(uuid4().hex, proxy) as sentinel:
+        urls = [url_of(sentinel), second.url, third.url]
+        lock = redbolt.asyncio.RedLock(urls, "name", 600, renew=False, engine="pure", node_timeout=10)
+        raw(second, "SET", "name", "other")
+        assert not await lock.locked()  # the others disagree, so the first node has answered
+        raw(second, "DEL", "name")
+        await eventually_async(sentinel.subscriptions)
+        proxy.hold("down")
+        await lock.acquire()
+        token = await eventually_async(lambda: raw(old, "GET", "name"))
+        raw(new, "SET", "name", token, "EX", 600)  # as replication would
+        clock(11)
+
+        sentinel.fail_over(new)
+        await asyncio.to_thread(sentinel.wait_until_heard)
+        await eventually_async(lambda: not lock._lock_engine.unavailable())
+        assert await ask_before_held_replies_arrive(lock, proxy)
+
+        raw(second, "DEL", "name")
+        assert await lock.extend(600)
+        await lock.release()
+        redbolt.close()
