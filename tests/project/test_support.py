@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -114,6 +115,23 @@ def test_split_reply_arrives_in_two_reads(position: int) -> None:
 def test_bytewise_reply_arrives_byte_by_byte() -> None:
     with ScriptedNode([bytewise(OK, pause=0.02 * SLACK)]) as node, Client(node) as client:
         assert [client.read() for _ in OK] == [b"+", b"O", b"K", b"\r", b"\n"]
+
+
+def test_sending_from_the_test_sets_no_timeout_for_an_idle_connection() -> None:
+    def send_after_settimeout(frame, event, function):
+        """Send between the reader's choice of a timeout and its read, as another thread may."""
+        if event == "c_call" and function.__name__ == "recv" and frame.f_code.co_name == "_fill":
+            sys.setprofile(None)
+            node.peers[0].send(OK)
+
+    def answer(argv):
+        sys.setprofile(send_after_settimeout if argv == (b"PING",) else None)
+        return b""
+
+    with ScriptedNode(answer=answer, timeout=0.01) as node, Client(node) as client:
+        assert client.ask("PING") == OK
+        assert client.is_silent(0.1 * SLACK)
+        assert node.peers[0].open
 
 
 def test_a_script_can_notify_the_test_and_wait_for_it() -> None:

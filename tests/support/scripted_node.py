@@ -46,6 +46,7 @@ class Peer:
 
     def __init__(self, node: ScriptedNode, number: int, connection: socket.socket) -> None:
         disable_nagle(connection)
+        connection.settimeout(node.timeout)  # set only once, because one thread may send while another reads
         self.node = node
         self.number = number
         self.open = True  # False only after the hang-up or reset has been sent
@@ -55,7 +56,6 @@ class Peer:
 
     def send(self, data: bytes) -> None:
         """Send bytes to the client."""
-        self._socket.settimeout(self.node.timeout)
         self._socket.sendall(data)
 
     def hang_up(self) -> None:
@@ -84,12 +84,16 @@ class Peer:
         self._socket.close()
         self.open = False
 
-    def read_command(self, timeout: float | None) -> tuple[Argv, bytes] | None:
-        """Return the next command that ``background`` does not handle, parsed and raw; None at the end."""
+    def read_command(self, *, may_idle: bool = False) -> tuple[Argv, bytes] | None:
+        """Return the next command that ``background`` does not handle, parsed and raw; None at the end.
+
+        Raises:
+            TimeoutError: nothing arrives within the node's timeout, unless ``may_idle`` is true.
+        """
         while True:
             found = parse_command(self._buffer)
             if found is None:
-                if not self._fill(timeout):
+                if not self._fill(may_idle):
                     return None
                 continue
             argv, length = found
@@ -111,11 +115,16 @@ class Peer:
         elif answer is not None:
             self.send(answer)
 
-    def _fill(self, timeout: float | None) -> bool:
+    def _fill(self, may_idle: bool) -> bool:
+        """Read once. Return False if the connection has ended."""
         if self._is_ending or not self.open:
             return False
-        self._socket.settimeout(timeout)
-        data = self._socket.recv(65536)
+        try:
+            data = self._socket.recv(65536)
+        except TimeoutError:
+            if may_idle:
+                return True
+            raise
         self._buffer += data
         return bool(data)
 
@@ -265,7 +274,7 @@ class ScriptedNode:
     def _await_end(self, peer: Peer) -> None:
         """Wait until the client ends the connection after its script; another command is an error."""
         try:
-            found = peer.read_command(None)
+            found = peer.read_command(may_idle=True)
         except OSError:
             return
         if found is not None:

@@ -48,7 +48,7 @@ def expect(what: str | bytes | Sequence[object] | Callable[[Argv], bool] | None 
         got = b""
         argv: Argv = ()
         while not got or len(got) < len(expected_bytes):
-            found = peer.read_command(peer.node.timeout)
+            found = peer.read_command()
             if found is None:
                 raise ScriptError("the client ended the connection")
             argv, got = found[0], got + found[1]
@@ -77,7 +77,7 @@ def expect_end() -> Step:
 
     def run(peer: Peer) -> None:
         try:
-            found = peer.read_command(peer.node.timeout)
+            found = peer.read_command()
         except ConnectionResetError:
             return
         if found is not None:
@@ -175,7 +175,7 @@ def serve(answer: Answer) -> Step:
 
     def run(peer: Peer) -> None:
         try:
-            while (found := peer.read_command(None)) is not None:
+            while (found := peer.read_command(may_idle=True)) is not None:
                 peer.perform(answer(found[0]))
         except ConnectionError:
             return
