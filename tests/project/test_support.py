@@ -118,14 +118,14 @@ def test_bytewise_reply_arrives_byte_by_byte() -> None:
 
 
 def test_sending_from_the_test_sets_no_timeout_for_an_idle_connection() -> None:
-    def send_after_settimeout(frame, event, function):
-        """Send between the reader's choice of a timeout and its read, as another thread may."""
-        if event == "c_call" and function.__name__ == "recv" and frame.f_code.co_name == "_fill":
+    def send_before_recv(frame, event, function):
+        """Send just before the connection's thread reads, as another thread may."""
+        if event == "c_call" and function.__name__ == "recv":
             sys.setprofile(None)
             node.peers[0].send(OK)
 
     def answer(argv):
-        sys.setprofile(send_after_settimeout if argv == (b"PING",) else None)
+        sys.setprofile(send_before_recv if argv == (b"PING",) else None)
         return b""
 
     with ScriptedNode(answer=answer, timeout=0.01) as node, Client(node) as client:
