@@ -194,6 +194,41 @@ def test_a_drained_primary_can_take_over_another_shard(topology, report_slots):
     assert (topology.shard_of(100), shard.address) == (shard, A)
 
 
+@pytest.mark.parametrize("is_failover", [False, True], ids=["first report", "failover"])
+@each_api
+def test_timeout_counts_against_a_shard_unless_a_failover_has_replaced_the_server(
+    actors, valkey, clock, background, monkeypatch, is_failover
+):
+    """The first report may only give another name for the seed, so the seed's silence is the shard's."""
+    with FaultProxy(valkey) as seed, FaultProxy(valkey) as reported:
+        slot_map = []
+        monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", lambda *_: slot_map)
+
+        def report(server):
+            slot_map[:] = [ShardInfo(address(server), frozenset([address(server)]), ((0, 16383),))]
+
+        if is_failover:
+            report(seed)
+        lock = actors.lock_on(f"cluster://{seed.host}:{seed.port}", node_timeout=10)
+        assert not lock.locked()
+        replies = seed.replies
+        for proxy in seed, reported:
+            proxy.hold("down")
+        in_flight = background.submit(lock.locked)
+        eventually(lambda: seed.replies > replies)
+        report(reported)
+        lock._lock_engine._cluster.refresh()
+
+        clock(11)
+
+        with pytest.raises(NodesUnavailable):
+            in_flight.result(TIMEOUT)
+        assert bool(lock._lock_engine.unavailable()) != is_failover
+        for proxy in seed, reported:
+            proxy.clear_faults()
+        redbolt.close()
+
+
 # ---- seeds that are host names ----
 
 

@@ -10,7 +10,12 @@ from typing import Any
 import pytest
 
 from redbolt import Node
+from redbolt._base.clock import NEVER
 from redbolt._pure import Engine, node_state
+from redbolt._pure.maintenance import Maintenance
+from redbolt._pure.request import undo_for
+from redbolt._pure.resp import PREPARED
+from redbolt._redis.commands import RELEASE
 from redbolt._redis.quorum import YES
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import eventually, fd_count
@@ -45,6 +50,36 @@ def test_undo_is_queued_behind_an_unsent_write_of_the_same_token(monkeypatch: py
         assert node_votes(first.result()) == [YES]
         eventually(lambda: not engine.pending(TOKEN))
         assert [command.name for command in node.received() if TOKEN in command.argv] == ["SET", "EVAL"]
+        engine.close()
+
+
+def test_undo_is_pending_while_it_travels_on_the_connection_of_another_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    may_reply = threading.Event()
+    script = [
+        expect("SET"),
+        send(OK),
+        expect("EVAL"),
+        expect("SET"),
+        wait(may_reply),
+        send(b":1\r\n" + OK),
+    ]
+    monkeypatch.setattr(Maintenance, "_service_node", lambda *_: None)  # or the watchdog may send it first
+    with ScriptedNode([*script, ignore_rest()]) as node:
+        engine = engine_of(node.url)
+        attempt(engine)
+        undo = undo_for(PREPARED[RELEASE.index], (KEY, TOKEN))
+        engine._nodes[0].add_undo(undo, NEVER)  # as after the loss of a connection
+        other = InBackground(lambda: attempt(engine, b"other", b"other token", limit=30))
+        eventually(lambda: len(node.received("SET")) == 2)
+
+        is_pending = engine.pending(TOKEN)
+
+        may_reply.set()
+        assert node_votes(other.result()) == [YES]
+        assert is_pending
+        assert not engine.pending(TOKEN)
         engine.close()
 
 
