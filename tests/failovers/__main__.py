@@ -24,6 +24,7 @@ def seed_range(text: str) -> range:
 def report(outcome: Outcome, release: str | None) -> str:
     seed = outcome.plan.seed
     heading = f"seed {seed} {outcome.verdict}: {outcome.judged} calls judged"
+    heading += "".join(f"\n    within a limit: {excused}" for excused in outcome.excused)
     if outcome.verdict == PASSED:
         return heading
     arguments = f"{seed} --release {release}" if release else seed
@@ -35,7 +36,10 @@ def report(outcome: Outcome, release: str | None) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="make failovers ARGS=...", description=__doc__)
     parser.add_argument("seeds", nargs="*", type=seed_range, help="such as 7 or 201-400; default: 1-200")
-    parser.add_argument("--release", help="run the workers on this earlier release or commit, such as 0.9.0")
+    parser.add_argument(
+        "--release",
+        help="run the workers on this release or commit, such as 0.9.0, or on a `src` folder (absolute path)",
+    )
     parser.add_argument("--at-once", type=int, default=min(3 * (os.cpu_count() or 1), 16), metavar="N")
     parser.add_argument("--plans", action="store_true", help="only print the plans")
     options = parser.parse_args()

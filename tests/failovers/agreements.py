@@ -5,11 +5,11 @@ from __future__ import annotations
 import threading
 import time
 from dataclasses import dataclass
-from typing import Self
 
 import redis
 
 from redbolt.local import LocalNode
+from tests.failovers.background import Background
 from tests.failovers.cluster import Cluster
 from tests.failovers.sentinels import SentinelGroup
 from tests.failovers.servers import PREFIX, ask
@@ -43,7 +43,7 @@ class Agreement:
         return (self.failovers > 0 or self.is_disputed) and not self.is_obscured
 
 
-class Observer:
+class Observer(Background):
     """Polls during a ``with`` block.
 
     Attributes:
@@ -51,22 +51,13 @@ class Observer:
     """
 
     def __init__(self, deployment: SentinelGroup | Cluster) -> None:
+        super().__init__()
         self.current: Agreement | None = None
         self._deployment = deployment
         self._failovers, self._grace = 0, GRACE
         self._is_disputed = False
         self._deposed: LocalNode | None = None
         self._mutex = threading.Lock()
-        self._has_ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, daemon=True)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._has_ended.set()
-        self._thread.join()
 
     def depose(self, primary: LocalNode, kind: str) -> None:
         """End the agreement on a primary, just before its failover."""
@@ -80,7 +71,7 @@ class Observer:
         with self._mutex:
             self.current, self._is_disputed, self._grace = None, is_disputed, 0 if is_disputed else GRACE
 
-    def _watch(self) -> None:
+    def _run(self) -> None:
         while not self._has_ended.wait(POLL_INTERVAL):
             with self._mutex:
                 self._poll()

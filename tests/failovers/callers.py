@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import os
 import random
 import signal
@@ -21,17 +22,23 @@ from typing import Any
 import redis
 
 from tests.failovers.agreements import Agreement, Observer
+from tests.failovers.crowds import CROWDED
 from tests.failovers.plans import Plan, Worker
-from tests.failovers.servers import PREFIX, ask
+from tests.failovers.servers import PREFIX, ask, client_port
 from tests.recovery.process import ENVIRONMENT
 from tests.support import old_release
 
 LEASE = 3.0  # seconds, for the renewed and the contended lock
 WAIT = 8.0  # the waiters' blocking_timeout
 REPLY_TIMEOUT = 60
+QUERY_INTERVAL = (
+    15  # seconds; the client's connection is idle for that long between the application's commands
+)
 HABITS = {
     "busy": ("busy", "keeper"),
     "waiter": ("waiter", "waiter"),
+    "crowd": ("crowd", "crowd", "crowd", "busy"),
+    "retrier": ("busy",),
     "idle": ("idle",),
     "spawner": ("idle",),
     "newcomer": ("newcomer",),
@@ -48,6 +55,8 @@ class Call:
         agreement: the agreement that was current when the call ended.
         queued: the seconds for which the caller waited for a CPU.
         is_on_primary: whether the agreed primary had the caller's token; None if unknown.
+        has_client_strayed: whether redis-py's own pool sent its last command to another server.
+        grant: for a release, the call that acquired the lock.
     """
 
     action: str
@@ -58,6 +67,8 @@ class Call:
     error: str | None
     queued: float
     is_on_primary: bool | None = None
+    has_client_strayed: bool = False
+    grant: Call | None = None
 
 
 class Caller:
@@ -68,8 +79,9 @@ class Caller:
         crash: why it has stopped too early, if it has.
     """
 
-    def __init__(self, worker: Worker, habit: str, seed: str, observer: Observer) -> None:
+    def __init__(self, worker: Worker, habit: str, seed: str, observer: Observer, is_shared: bool) -> None:
         self.worker, self.habit = worker, habit
+        self._next_query = 0.0 if is_shared else math.inf
         self.calls: list[Call] = []
         self.is_ready = False
         self.crash: str | None = None
@@ -109,15 +121,22 @@ class Caller:
             return
         try:
             while not self._has_ended.is_set():
+                self._query()
                 self._use_lock()
                 self._rest()
         except Exception as error:
             if not self._has_ended.is_set():
                 self.crash = repr(error)
 
+    def _query(self) -> None:
+        """Let the application use the client, if that is due. Its errors are not redbolt's."""
+        if time.monotonic() >= self._next_query:
+            self._request("query", f"{PREFIX}price")
+            self._next_query = time.monotonic() + QUERY_INTERVAL
+
     def _use_lock(self) -> None:
-        if self.habit == "waiter":
-            name = f"{PREFIX}contended"
+        if self.habit in ("waiter", "crowd"):
+            name = CROWDED if self.habit == "crowd" else f"{PREFIX}contended"
             grant = self._call("wait", "acquire", name, LEASE, False, WAIT)
         else:
             name, renew = next(self._names), self.habit == "keeper"
@@ -139,6 +158,7 @@ class Caller:
             self.calls.append(look)
         release = self._call("release", "release")
         release.began = max(grant.began, grant.ended - 1)  # a lock from the old primary may be lost
+        release.grant = grant
 
     def _rest(self) -> None:
         if self.habit != "idle" or not self.is_ready:
@@ -161,7 +181,20 @@ class Caller:
     def _call(self, action: str, method: str, *arguments: Any) -> Call:
         began = time.monotonic()
         reply = self._request(method, *arguments)
-        self.calls.append(call := Call(action, began, time.monotonic(), self._observer.current, **reply))
+        ended, agreement = time.monotonic(), self._observer.current
+        if first := reply.pop("first", None):
+            retried = reply.pop("retried")
+            self._record(action, began, retried, agreement, first)
+            began = retried
+        return self._record(action, began, ended, agreement, reply)
+
+    def _record(
+        self, action: str, began: float, ended: float, agreement: Agreement | None, reply: dict[str, Any]
+    ) -> Call:
+        call = Call(action, began, ended, agreement, reply["result"], reply["error"], reply["queued"])
+        if agreement and reply["client_port"]:
+            call.has_client_strayed = reply["client_port"] != client_port(agreement.primary)
+        self.calls.append(call)
         return call
 
     def _request(self, method: str, *arguments: Any) -> dict[str, Any]:
@@ -180,14 +213,16 @@ def running_workers(
     for number, worker in enumerate(plan.workers):
         habits = enumerate(HABITS[worker.role])
         own = [
-            Caller(worker, habit, f"{plan.seed}:{worker.role}:{number}:{index}", observer)
+            Caller(worker, habit, f"{plan.seed}:{worker.role}:{number}:{index}", observer, plan.shared)
             for index, habit in habits
         ]
         workers.append((worker, [caller.far_end.fileno() for caller in own]))
         callers += own
 
     setup = {**settings, "workers": workers, "prefix": PREFIX, "gevent": plan.gevent, "forked": plan.forked}
+    setup["shared"] = plan.shared
     environment = {**(old_release.environment(release) if release else os.environ), **ENVIRONMENT}
+    environment.pop("REDBOLT_ENGINE", None)  # the plan names each worker's engine
     if settings["authority"]:  # or each TLS connection would parse the system's bundle, for 0.1 seconds
         environment["SSL_CERT_FILE"] = settings["authority"]
     with log.open("ab") as output:

@@ -8,6 +8,9 @@ from typing import NamedTuple
 TROUBLES = ("none", "slow", "silent", "silent", "stale", "stale", "dead", "rebuilt", "blackout")
 DISAGREEMENTS = ("parallel", "placeholder", "stuck")
 FAILOVERS = ("planned", "planned", "crash", "restart", "hang")
+TIMEOUTS = {"short": 1.0, "long": 6.0, "none": None}
+"""A client's ``socket_timeout``. A long one outlasts a failover and the grace period after it."""
+LONG_ABSENCE = 5  # seconds; a long timeout ends in this time, but the next one does not
 
 
 class Worker(NamedTuple):
@@ -16,7 +19,8 @@ class Worker(NamedTuple):
     Attributes:
         role: "busy" locks five times a second, and holds a renewed lease. "idle" makes no call during a
             failover. "waiter" has two callers at a contended lock. "spawner" is idle, and forks for each use.
-            A "newcomer" takes one lock, its first, during a trouble.
+            A "newcomer" takes one lock, its first, during a trouble. A "crowd" has three callers at a crowded
+            lock, and a busy one. A "retrier" is busy without a lease, and repeats a failed acquire at once.
         api: "threads" or "tasks". Under gevent, the threads are greenlets.
         installed: whether it uses redis-py's lock after `install()`.
     """
@@ -50,6 +54,8 @@ class Plan(NamedTuple):
             watches a server of its own after a "parallel" start, or the victim watches a dead "placeholder".
             A "stuck" victim has the epoch of the last failover with the crashed primary's address.
         newcomers: the workers that start during the disagreement, or else after the last failover.
+        timeout: a key of `TIMEOUTS`. A long one is also the ``node_timeout`` of redbolt's own locks.
+        shared: whether each worker has one client for all its locks and for the application's commands.
     """
 
     seed: int
@@ -71,6 +77,12 @@ class Plan(NamedTuple):
     min_replicas: int = 0
     disagreement: str = ""
     newcomers: tuple[Worker, ...] = ()
+    timeout: str = "short"
+    shared: bool = False
+
+    @property
+    def has_crowd(self) -> bool:
+        return any(worker.role == "crowd" for worker in self.workers)
 
     def __str__(self) -> str:
         fields = self._asdict() | {
@@ -82,6 +94,11 @@ class Plan(NamedTuple):
 
 
 def draw(seed: int) -> Plan:
+    rng = random.Random(f"clients {seed}")  # a second generator, so that these draws shift no others
+    return _add_clients(rng, _add_long_hang(rng, _draw_basics(seed)))
+
+
+def _draw_basics(seed: int) -> Plan:
     rng = random.Random(seed)
     is_cluster, tls, forked, gevent = (rng.random() < share for share in (0.25, 0.2, 0.3, 0.2))
     server = "redis" if tls or rng.random() < 0.25 else "valkey"  # the embedded Valkey has no TLS
@@ -120,6 +137,37 @@ def _add_newcomers(rng: random.Random, plan: Plan) -> Plan:
         return plan
     newcomers = [worker._replace(role="newcomer", installed=False) for worker in rng.sample(plan.workers, 3)]
     return plan._replace(disagreement=disagreement, newcomers=tuple(newcomers))
+
+
+def _add_long_hang(rng: random.Random, plan: Plan) -> Plan:
+    """Let some primaries hang until well after the sentinels have replaced them."""
+    if plan.deployment == "cluster" or plan.disagreement == "stuck":
+        return plan
+    if plan.failovers != ("hang",) and len(plan.failovers) == 1 and rng.random() < 0.25:
+        plan = plan._replace(failovers=("hang", *plan.failovers))
+    if "hang" in plan.failovers and rng.random() < 0.8:
+        # The gap leaves time to look for the locks that the old primary grants when it resumes.
+        plan = plan._replace(absence=LONG_ABSENCE, gap=max(plan.gap, 1))
+    return plan
+
+
+def _add_clients(rng: random.Random, plan: Plan) -> Plan:
+    """Draw how the workers use their clients. That matters most if a primary hangs."""
+    hangs = "hang" in plan.failovers
+    share = 0.75 if hangs else 0.25
+    timeout = rng.choice(("short", "short", "long", "long", "none"))
+    if hangs and plan.deployment == "cluster":
+        timeout = "short"  # a cluster announces no failover, so nothing is guaranteed before one timeout
+
+    engines = ("pure",) if plan.gevent else ("native", "pure")
+    apis = ("threads",) if plan.gevent else ("threads", "tasks")
+    workers = list(plan.workers)
+    if rng.random() < share:
+        workers += [Worker("crowd", engine, apis[-1], True) for engine in engines]
+    shared = rng.random() < share
+    if shared:
+        workers += [Worker("retrier", engine, rng.choice(apis), True) for engine in engines]
+    return plan._replace(timeout=timeout, shared=shared, workers=tuple(workers))
 
 
 def _draw_failovers(rng: random.Random, is_cluster: bool, server: str) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from redbolt.local import LocalNode
-from tests.failovers.plans import Plan
+from tests.failovers.plans import TIMEOUTS, Plan
 from tests.support.clients import raw
 from tests.support.tls import Certificate
 
@@ -65,4 +65,5 @@ def client_settings(plan: Plan, certificate: Certificate | None, ports: list[int
         "addresses": [("127.0.0.1", port) for port in ports],
         "login": {} if plan.permissions == "all" else {"username": USER, "password": PASSWORD},
         "authority": certificate and certificate.path,
+        "timeout": TIMEOUTS[plan.timeout],
     }

@@ -22,6 +22,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from contextvars import ContextVar
 from functools import cached_property
 from typing import Any
 from urllib.parse import urlencode
@@ -30,12 +31,14 @@ import redis.asyncio
 
 import redbolt.asyncio
 import redbolt.compat
-from tests.failovers.plans import Worker
+from tests.failovers.plans import TIMEOUTS, Worker
 from tests.recovery.calls import maybe_await, run_sync, wait_options
 from tests.support.machine_stalls import ThreadTimestamp
 
 SETUP = json.loads(sys.argv[1])
 IS_CLUSTER = SETUP["deployment"] == "cluster"
+CLIENT_PORT: ContextVar[int | None] = ContextVar("client_port", default=None)
+"""Where redis-py's own pool has sent the last command of the present call, if it has sent any."""
 
 
 def url(is_patient: bool = False) -> str:
@@ -51,6 +54,16 @@ def url(is_patient: bool = False) -> str:
     return f"{scheme}://{user}{hosts}{'' if IS_CLUSTER else '/main'}?{urlencode(options)}".rstrip("?")
 
 
+def record_ports(pool: Any) -> None:
+    release = pool.release
+
+    def record_and_release(connection: Any) -> Any:
+        CLIENT_PORT.set(int(connection.port))
+        return release(connection)
+
+    pool.release = record_and_release
+
+
 class Locks:
     """Creates the locks of one worker."""
 
@@ -61,20 +74,29 @@ class Locks:
     @cached_property
     def client(self) -> Any:
         module = redis.asyncio if self.is_async else redis
-        options = {**SETUP["login"], "socket_timeout": 1, "socket_connect_timeout": 1}
+        common = dict(SETUP["login"])
         if SETUP["authority"]:
-            options |= {"ssl": True, "ssl_ca_certs": SETUP["authority"]}
+            common |= {"ssl": True, "ssl_ca_certs": SETUP["authority"]}
+        options = {**common, "socket_timeout": SETUP["timeout"], "socket_connect_timeout": SETUP["timeout"]}
         if IS_CLUSTER:
             nodes = [module.cluster.ClusterNode(*address) for address in SETUP["addresses"]]
             return module.RedisCluster(startup_nodes=nodes, **options)
-        return module.Sentinel(SETUP["addresses"], sentinel_kwargs=options, **options).master_for("main")
+
+        for_sentinels = {**common, "socket_timeout": 1, "socket_connect_timeout": 1}
+        sentinels = module.Sentinel(SETUP["addresses"], sentinel_kwargs=for_sentinels, **options)
+        client = sentinels.master_for("main")
+        record_ports(client.connection_pool)
+        return client
 
     def create(self, name: str, lease: float, renew: bool) -> Any:
         if self.worker.installed and not renew:
             return self.client.lock(name, timeout=lease)
         api = redbolt.asyncio if self.is_async else redbolt
-        address = url(is_patient=self.worker.role == "newcomer")
-        return api.Lock(address, name, timeout=lease, renew=renew, engine=self.worker.engine)
+        server = self.client if SETUP["shared"] else url(is_patient=self.worker.role == "newcomer")
+        node_timeout = SETUP["timeout"] if SETUP["timeout"] == TIMEOUTS["long"] else None
+        return api.Lock(
+            server, name, timeout=lease, renew=renew, engine=self.worker.engine, node_timeout=node_timeout
+        )
 
 
 class Caller:
@@ -102,15 +124,27 @@ class Caller:
         return json.loads((await asyncio.to_thread(read) if self.locks.is_async else read()) or "{}")
 
     async def answer(self, request: dict[str, Any]) -> Any:
+        reply = await self.perform(request)
+        if reply["error"] and request["do"] == "acquire" and self.locks.worker.role == "retrier":
+            # A round trip to `callers.py` takes longer than an engine needs to find its server healthy again.
+            first = {"first": reply, "retried": time.monotonic()}
+            reply = first | await self.perform(request)
+        self.socket.sendall(json.dumps(reply).encode() + b"\n")
+        return reply["result"]
+
+    async def perform(self, request: dict[str, Any]) -> dict[str, Any]:
         result = error = None
+        CLIENT_PORT.set(None)
         began = ThreadTimestamp.now()
         try:
             result = await getattr(self, request["do"])(*request["arguments"])
         except Exception as raised:
             error = f"{type(raised).__name__}: {raised}"
-        reply = {"result": result, "error": error, "queued": ThreadTimestamp.now().queued - began.queued}
-        self.socket.sendall(json.dumps(reply).encode() + b"\n")
-        return result
+        queued = ThreadTimestamp.now().queued - began.queued
+        return {"result": result, "error": error, "queued": queued, "client_port": CLIENT_PORT.get()}
+
+    async def query(self, key: str) -> None:
+        await maybe_await(self.locks.client.get(key))
 
     async def acquire(self, name: str, lease: float, renew: bool, wait: float) -> str | None:
         """Returns the token, if the lock was granted."""
