@@ -113,6 +113,44 @@ def test_timeout_at_the_old_primary_does_not_fail_calls_to_the_new_one(primaries
     assert not later.result(TIMEOUT)
 
 
+@pytest.mark.every_case
+def test_call_that_spent_its_timeout_on_both_primaries_does_not_fail_later_calls(
+    primaries, background, clock, monkeypatch
+):
+    # A thread would take the moved clock for a stall, and extend its timeout.
+    monkeypatch.setattr("redbolt._pure.connection_set.ConnectionSet.extend_connect_timeouts", lambda *_: None)
+    first, later = (primaries.lock(database=1) for _ in range(2))
+    connecting = hold_next_reply(primaries.old, lambda: background.submit(first.locked))
+    primaries.fail_over()
+    clock(20)
+    hold_next_reply(primaries.new, primaries.old.clear_faults)  # the call connects again
+
+    clock(11)
+    with pytest.raises(redbolt.NodesUnavailable):
+        connecting.result(TIMEOUT)
+
+    assert not later._lock_engine.unavailable()
+    primaries.new.clear_faults()
+    assert not later.acquire(blocking=False)
+
+
+@pytest.mark.every_case
+def test_connect_that_is_replaced_does_not_wait_for_its_own_backoff(primaries, background, clock):
+    lock = primaries.lock(database=1)
+    primaries.old.refuse()
+    for _ in range(5):  # each failure lengthens the backoff
+        with pytest.raises(redbolt.NodesUnavailable):
+            lock.locked()
+        clock(1)
+    primaries.old.accept()
+    connecting = hold_next_reply(primaries.old, lambda: background.submit(lock.locked))
+    primaries.fail_over()
+
+    primaries.old.clear_faults()
+
+    assert connecting.result(TIMEOUT)
+
+
 def test_handshake_that_the_old_primary_resets_does_not_fail_calls_to_the_new_one(primaries, background):
     lock = primaries.lock(database=1)
     in_flight = hold_next_reply(primaries.old, lambda: background.submit(lock.locked))
