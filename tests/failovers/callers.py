@@ -23,7 +23,7 @@ import redis
 
 from tests.failovers.agreements import Agreement, Observer
 from tests.failovers.crowds import CROWDED
-from tests.failovers.plans import Plan, Worker
+from tests.failovers.plans import RETRY_SUFFIX, Plan, Worker
 from tests.failovers.servers import PREFIX, ask, client_port
 from tests.recovery.process import ENVIRONMENT
 from tests.support import old_release
@@ -56,6 +56,7 @@ class Call:
         queued: the seconds for which the caller waited for a CPU.
         is_on_primary: whether the agreed primary had the caller's token; None if unknown.
         has_client_strayed: whether redis-py's own pool sent its last command to another server.
+        is_retry: whether the worker made it by itself, at once after an error.
         grant: for a release, the call that acquired the lock.
     """
 
@@ -68,6 +69,7 @@ class Call:
     queued: float
     is_on_primary: bool | None = None
     has_client_strayed: bool = False
+    is_retry: bool = False
     grant: Call | None = None
 
 
@@ -144,6 +146,8 @@ class Caller:
         if not grant.result:
             return
 
+        if grant.is_retry:
+            name += RETRY_SUFFIX
         self._locate(grant, name, grant.result)
         # After `install()`, the client may send the commands itself, which would test nothing of redbolt.
         self.is_ready = self.is_ready or self._request("engine")["result"].startswith(self.worker.engine)
@@ -182,11 +186,13 @@ class Caller:
         began = time.monotonic()
         reply = self._request(method, *arguments)
         ended, agreement = time.monotonic(), self._observer.current
-        if first := reply.pop("first", None):
-            retried = reply.pop("retried")
-            self._record(action, began, retried, agreement, first)
-            began = retried
-        return self._record(action, began, ended, agreement, reply)
+        if "first" not in reply:
+            return self._record(action, began, ended, agreement, reply)
+
+        self._record(action, began, reply["retried"], agreement, reply["first"])
+        retry = self._record(action, reply["retried"], ended, agreement, reply)
+        retry.is_retry = True
+        return retry
 
     def _record(
         self, action: str, began: float, ended: float, agreement: Agreement | None, reply: dict[str, Any]

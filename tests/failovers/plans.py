@@ -11,6 +11,7 @@ FAILOVERS = ("planned", "planned", "crash", "restart", "hang")
 TIMEOUTS = {"short": 1.0, "long": 6.0, "none": None}
 """A client's ``socket_timeout``. A long one outlasts a failover and the grace period after it."""
 LONG_ABSENCE = 5  # seconds; a long timeout ends in this time, but the next one does not
+RETRY_SUFFIX = ":retry"  # a retry takes another lock, since the failed attempt may have set the first key
 
 
 class Worker(NamedTuple):
@@ -20,7 +21,7 @@ class Worker(NamedTuple):
         role: "busy" locks five times a second, and holds a renewed lease. "idle" makes no call during a
             failover. "waiter" has two callers at a contended lock. "spawner" is idle, and forks for each use.
             A "newcomer" takes one lock, its first, during a trouble. A "crowd" has three callers at a crowded
-            lock, and a busy one. A "retrier" is busy without a lease, and repeats a failed acquire at once.
+            lock, and a busy one. A "retrier" is busy without a lease, and tries again at once after an error.
         api: "threads" or "tasks". Under gevent, the threads are greenlets.
         installed: whether it uses redis-py's lock after `install()`.
     """

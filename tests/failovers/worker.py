@@ -31,7 +31,7 @@ import redis.asyncio
 
 import redbolt.asyncio
 import redbolt.compat
-from tests.failovers.plans import TIMEOUTS, Worker
+from tests.failovers.plans import RETRY_SUFFIX, TIMEOUTS, Worker
 from tests.recovery.calls import maybe_await, run_sync, wait_options
 from tests.support.machine_stalls import ThreadTimestamp
 
@@ -128,6 +128,7 @@ class Caller:
         if reply["error"] and request["do"] == "acquire" and self.locks.worker.role == "retrier":
             # A round trip to `callers.py` takes longer than an engine needs to find its server healthy again.
             first = {"first": reply, "retried": time.monotonic()}
+            request["arguments"][0] += RETRY_SUFFIX
             reply = first | await self.perform(request)
         self.socket.sendall(json.dumps(reply).encode() + b"\n")
         return reply["result"]
