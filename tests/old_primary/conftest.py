@@ -8,7 +8,19 @@ import redbolt
 from tests.old_primary.application import Application
 from tests.old_primary.scene import Scene
 from tests.old_primary.states import STATES
+from tests.support.clients import eventually, watchdog_thread_ids
 from tests.support.tls import Certificate
+
+
+def stop_engines(clock):
+    """Wait for the watchdog's exit before the clock is reset, which would postpone its timers."""
+    redbolt.close()
+
+    def has_stopped():
+        clock(1)
+        return not watchdog_thread_ids("pure")
+
+    eventually(has_stopped, 10, "the watchdog has exited")
 
 
 @pytest.fixture(scope="session")
@@ -24,7 +36,7 @@ def check_failover(state, api, kind, timeout, forced_engine, valkeys, clock, cap
         certificate = request.getfixturevalue("certificate") if state == "tls_handshake" else None
         with ExitStack() as stack:
             deployment = deployment_class(valkeys, certificate, caplog, stack)
-            stack.callback(redbolt.close)
+            stack.callback(stop_engines, clock)
             app = Application(deployment, api, kind, timeout, stack)
             scene = Scene(deployment, app, clock, monkeypatch, stack)
             try:
