@@ -65,7 +65,7 @@ cdef bint send_ttl_query(
         )
         conn.channel = channel_id if done else 0
         buffer.length = 0
-    pending.command = <int8_t>TTL_QUERY
+    pending.command = <int16_t>TTL_QUERY
     pending.key_id = key_id
     done = done and pack(&buffer, TTL_QUERY, 0, key) and conn_send_command(conn, buffer.bytes, buffer.length, &pending)
     buffer_free(&buffer)

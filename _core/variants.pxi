@@ -59,7 +59,7 @@ cdef void queue_probe(const Request* r, Connection* conn, int variant) noexcept 
         arg[prepared[r.command].old_token_index] = arg[1]
 
     memset(&pending, 0, sizeof(pending))
-    pending.command = <int8_t>r.command
+    pending.command = <int16_t>r.command
     pending.variant = <uint8_t>variant
     pending.is_probe = 1
     pending.due_ns = request_due_ns(r)

@@ -118,6 +118,8 @@ def test_core_and_python_agree_on_transient_errors_and_variant_fallback() -> Non
         for answered in (False, True):
             wanted = server_errors.should_try_next_variant(meaning, answered)
             assert core.should_try_next_variant(meaning, answered) == wanted, (meaning, answered)
+            wanted = server_errors.may_refuse_script(meaning, answered)
+            assert core.may_refuse_script(meaning, answered) == wanted, (meaning, answered)
 
 
 def test_core_and_python_schedule_renewals_identically() -> None:

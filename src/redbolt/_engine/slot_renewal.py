@@ -10,9 +10,10 @@ from redbolt._engine.contract import (
     WakeEvent,
 )
 from redbolt._engine.drivers import Request
+from redbolt._engine.script_refusals import has_known_refusal
 from redbolt._engine.settings import Grant, Settings
 from redbolt._engine.topology import SlotRouter
-from redbolt._redis.quorum import GRANTED, renewal_ttl_ms, validity_end_ns
+from redbolt._redis.quorum import GRANTED, UNDECIDED, renewal_ttl_ms, validity_end_ns
 
 __all__ = ["SlotRenewal"]
 
@@ -97,13 +98,21 @@ class SlotRenewal:
             return
 
         votes = self._engine.votes()
-        arguments = command, self._key, (self._token, b"%d" % length_ms), quorum, node_timeout_ns
-        self._engine.inner.request(votes, *arguments)
-        # Do not wait for the migration, because other leases are also due.
-        self._engine.retry_request(Request(votes, *arguments), migration_wait_ns=0)
+        args = self._token, b"%d" % length_ms
+        request = Request(votes, command, self._key, args, quorum, node_timeout_ns)
+        valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
+        self._send(request)
+        if command.fallback is not None and has_known_refusal(votes):
+            self._send(request._replace(command=command.fallback))
+            if votes.verdict == UNDECIDED and votes.maybe_written:
+                self.note_unanswered(valid_until_ns - started_ns)
         if votes.verdict == GRANTED and not self.is_stopped:
-            valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
             self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))
+
+    def _send(self, request: Request) -> None:
+        self._engine.inner.request(*request)
+        # Do not wait for the migration, because other leases are also due.
+        self._engine.retry_request(request, migration_wait_ns=0)
 
     def stop(self) -> None:
         """Stop renewing."""
