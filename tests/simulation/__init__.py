@@ -1,6 +1,6 @@
 """The library on simulated servers, in virtual time. The modules `mutual_exclusion`, `late_undos`,
-`transactions`, `hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores` each describe a
-scenario and its invariants.
+`late_writes`, `transactions`, `hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores`
+each describe a scenario and its invariants.
 
     python -m tests.simulation --seeds 1500 --events 2000
 
@@ -13,6 +13,7 @@ at once, and every delay is exact.
 from .blocked_loop import simulate_blocked_loop
 from .hot_lock import simulate_hot_lock
 from .late_undos import simulate_late_undos
+from .late_writes import simulate_late_writes
 from .mutants import MUTANTS
 from .mutual_exclusion import simulate_exclusion
 from .overtaking import simulate_overtaking
@@ -31,6 +32,7 @@ __all__ = [
     "simulate_exclusion",
     "simulate_hot_lock",
     "simulate_late_undos",
+    "simulate_late_writes",
     "simulate_overtaking",
     "simulate_recovery",
     "simulate_restores",

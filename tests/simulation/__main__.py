@@ -27,6 +27,7 @@ from . import (
     simulate_exclusion,
     simulate_hot_lock,
     simulate_late_undos,
+    simulate_late_writes,
     simulate_overtaking,
     simulate_recovery,
     simulate_restores,
@@ -36,6 +37,7 @@ from . import (
 from .mutants import (
     BLOCKED_LOOP_MUTANTS,
     LATE_UNDO_MUTANTS,
+    LATE_WRITE_MUTANTS,
     OVERTAKING_MUTANTS,
     QUEUE_MUTANTS,
     RECOVERY_MUTANTS,
@@ -66,6 +68,7 @@ def scenarios_for(mutant: str | None) -> list[Callable[..., Any]]:
             simulate_exclusion,
             simulate_unconfirmed,
             simulate_late_undos,
+            simulate_late_writes,
             simulate_transactions,
             simulate_hot_lock,
             simulate_turns,
@@ -88,6 +91,8 @@ def scenarios_for(mutant: str | None) -> list[Callable[..., Any]]:
         return [simulate_hot_lock]
     if mutant in LATE_UNDO_MUTANTS:
         return [simulate_late_undos]
+    if mutant in LATE_WRITE_MUTANTS:
+        return [simulate_late_writes]
     return [simulate_transactions if mutant in TRANSACTION_MUTANTS else simulate_exclusion]
 
 
