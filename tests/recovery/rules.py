@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tests.recovery.calls import Installed, InstalledWithToken, Once
+from tests.recovery.calls import Installed, Once
 from tests.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
 from tests.support.timing_checks import TimingFailure
 
@@ -91,8 +91,6 @@ def waiter_gets_released_lock(run):
         return
     if waiter.error and issubclass(run.call, Installed) and waiter.ended < run.normal_from:
         return  # as without install(), an error of the client ends the wait
-    if waiter.error and "could still delete it" in waiter.error and run.call is InstalledWithToken:
-        return  # a documented exception: a caller-supplied token on a lost connection
     free = holder.ended + (FREE_WITHIN if holder.error else 0)
     if run.call.window:
         free = holder.entered + 2 * run.call.window  # a lost reply can use up a booking
