@@ -20,11 +20,11 @@ def proxied_cluster():
         for proxy in proxies:
             raw(proxy.target, "CONFIG", "SET", "cluster-announce-port", proxy.port)
 
-        def known_ports(node):
-            return {int(owner[1]) for _, _, owner, *_ in send_command(node, "CLUSTER", "SLOTS")}
+        def knows_the_others(node):  # Redis 6 keeps listing its own real port
+            known = {int(owner[1]) for _, _, owner, *_ in send_command(node, "CLUSTER", "SLOTS")}
+            return known >= {proxy.port for proxy in proxies if proxy.target is not node}
 
-        ports = {proxy.port for proxy in proxies}
-        eventually(lambda: all(known_ports(node) == ports for node in cluster), 60, "the ports are known")
+        eventually(lambda: all(map(knows_the_others, cluster)), 60, "the ports are known")
         yield cluster, proxies
 
 

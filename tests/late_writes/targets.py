@@ -89,7 +89,7 @@ class MovingSlot(Servers):
         self._slot = int(send_command(cluster[0], "CLUSTER", "KEYSLOT", name))
         ranges = send_command(cluster[0], "CLUSTER", "SLOTS")
         [port] = [int(owner[1]) for first, last, owner, *_ in ranges if first <= self._slot <= last]
-        index = [proxy.port for proxy in proxies].index(port)
+        [index] = [index for index, proxy in enumerate(proxies) if port in (proxy.port, proxy.target.port)]
         self._source = proxies[index].target
         self._moved_key = None
         address = f"cluster://{user}" + ",".join(f"{proxy.host}:{proxy.port}" for proxy in proxies)
