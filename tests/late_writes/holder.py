@@ -54,9 +54,12 @@ class Holder:
             self.lease = self.do(lambda: self.lock.lease)
             self.settle()
             nodes = self.servers.nodes
-            if len(nodes) == 1 or all(raw(node, "EXISTS", self.name) for node in nodes):
+            if len(nodes) == 1 or all(map(self._has_token, nodes)):
                 return True
             self.do(self.lock.release)  # a server that was still connecting has missed the acquire
+            self.settle()
+            for node in nodes:  # the release of a user without scripts may miss a server too
+                raw(node, "DEL", self.name)
             return False
 
         eventually(is_on_all_servers, PATIENCE)
@@ -165,6 +168,11 @@ class Holder:
         while self._held:
             with suppress(redbolt.LockError, redbolt.NodesUnavailable):
                 self.do(self.leave)
+
+    def _has_token(self, node):
+        if self.lock_type == "RedLock":
+            return raw(node, "GET", self.name) == self.lease.value
+        return raw(node, "HEXISTS", self.name, self.lease.value)
 
     def _begin_stall(self, way, **selection):
         self.settle()
