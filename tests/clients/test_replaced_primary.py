@@ -38,6 +38,10 @@ class Primaries:
         url = self._service.url(self._sentinel, database=database)
         return self._make(url, name, timeout, node_timeout=node_timeout, **options)
 
+    def redlock(self, name, timeout, other_servers, **options):
+        urls = [self._service.url(self._sentinel), *(server.url for server in other_servers)]
+        return self._make(urls, name, timeout, node_timeout=30, **options)
+
     def fail_over(self):
         """Announce the new primary, and wait until the process has heard of it."""
         eventually(self._sentinel.subscriptions)
@@ -238,6 +242,32 @@ def test_resume_keeps_the_lock_if_its_reply_arrives_after_a_planned_failover(
 
     assert resuming.result(TIMEOUT)
     assert not raw(service.new, "EXISTS", "order")
+
+
+def test_redlock_keeps_a_restored_token_whose_reply_is_late_at_a_planned_failover(
+    primaries, service, valkeys, clock
+):
+    others = [valkeys[3], valkeys[4]]
+    first = primaries.redlock("first", 300, others, renew=True)
+    second = primaries.redlock("second", 330, others, renew=True)
+    eventually(lambda: first.locked() or primaries.old.replies, what="the slowest server is connected")
+    first.acquire()
+    second.acquire()
+    eventually(lambda: raw(service.old, "EXISTS", "first", "second") == 2)
+    for server in others:
+        raw(server, "EXPIRE", "second", 60)
+    raw(service.old, "DEL", "first")
+    primaries.old.drop_reply("SET")
+    clock(100)
+    eventually(lambda: primaries.old.replies_lost, what="the renewal has restored the token")
+    primaries.replicate("first")
+    primaries.fail_over()
+
+    clock(10)
+
+    eventually(lambda: raw(others[0], "TTL", "second") > 60, what="the other lease has been renewed")
+    eventually(lambda: not first.locked() or primaries.new.replies)  # a pending undo would have gone first
+    assert raw(service.new, "EXISTS", "first")
 
 
 # ---- renewals ----
