@@ -37,6 +37,7 @@ ARGUMENTS_BY_RUN = {
     "fleet": "switch --only fleet",
     "usage": "usage",
     "sales": "sales",
+    "renew": "renew leases --quick",
     "peers": f"--peers --cycles 300 {PLAN}",
     "types": f"--types --engine native {PLAN}",
     "zookeeper": "--zookeeper --engine native --pin free --passes 8 --seconds 0.15",
@@ -49,6 +50,7 @@ TRIAL_OPTIONS = {
     **dict.fromkeys(OVERVIEWS, "--seconds 0.4"),
     "switch": "--passes 1 --seconds 1",
     "server": "",
+    "renew": "--leases 500 --lease 2 --seconds 3",
 }
 """The ``--trial`` options for the benchmarks that do not use the default trial options."""
 TABLE = re.compile(r"(?:^\|.*\n)+", re.MULTILINE)
@@ -238,6 +240,18 @@ def saturated() -> str:
     return markdown(("sales per second (fairness; tail speed)", *loads), body)
 
 
+def renewals() -> str:
+    """Return the table of renewals per second of CPU time, in the client and in each server."""
+
+    def cells(row: Mapping[str, Any]) -> Cells:
+        client_share = row["cpu_percent"] / 100
+        server_share = row["nodes_percent"] / 100 / row["nodes"]
+        return [f"{round(row['renewals_rate'] / share, -2):,.0f}" for share in (client_share, server_share)]
+
+    body = ((name, *cells(row)) for name, row in rows("renew", "").items())
+    return markdown(("renewals per CPU second", "client", "each server"), body)
+
+
 def lock_types() -> str:
     """Return the table that compares each lock type with its Redisson equivalent."""
     all_rows = rows("types", "types of locks, one")
@@ -311,6 +325,7 @@ def tables() -> Iterator[str]:
     sales = rows("sales", "100")
     shown = {name: row for name, row in sales.items() if "kept" not in name}
     yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
+    yield renewals()
     yield rates_table("a granted call", rows("usage", "a granted call"))
     yield relative_speeds(
         ("one server", VS_LOCK), rows("peers", "one node"), NATIVE_LOCK, "eentrant|compat|^redis-py|^C "

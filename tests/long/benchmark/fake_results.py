@@ -25,6 +25,7 @@ ROWS = {
     "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn", "a rush")},
     "saturated": {f"{load.buyers}, {load.hold * 1000:g} ms holds": {"Lock": None} for load in manual.LOADS},
     "sales": {"100 contenders": {"a script": None, "update": "a script"}},
+    "renew": {"2,000 renewed leases": {"RedLock": None}},
     "peers": {
         "one node": {manual.NATIVE_LOCK: None, "a lock": None},
         "5 nodes": {manual.NATIVE_REDLOCK: None, "a RedLock": None},
@@ -73,6 +74,10 @@ def row(name, peer):
         "requests": 5.25,
         "wait_p99_ms": 1200.4,
         "timeouts": 3,
+        "renewals_rate": 777,
+        "cpu_percent": 1,
+        "nodes_percent": 5,
+        "nodes": 5,
     }
     return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
 
