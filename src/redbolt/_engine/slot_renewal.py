@@ -102,11 +102,14 @@ class SlotRenewal:
         request = Request(votes, command, self._key, args, quorum, node_timeout_ns)
         valid_until_ns = validity_end_ns(started_ns, length_ms, drift_ns)
         self._send(request)
+        # The script keeps a longer TTL, which the holder may have set in the meantime.
+        has_set_ttl = valid_until_ns > self._inner.valid_until_ns
         if command.fallback is not None and has_known_refusal(votes):
+            has_set_ttl = True
             self._send(request._replace(command=command.fallback))
             if votes.verdict == UNDECIDED and votes.maybe_written:
                 self.note_unanswered(valid_until_ns - started_ns)
-        if votes.verdict == GRANTED and not self.is_stopped:
+        if votes.verdict == GRANTED and has_set_ttl and not self.is_stopped:
             self._inner.note(started_ns, length_ms, min(valid_until_ns, self._until_ns))
 
     def _send(self, request: Request) -> None:
