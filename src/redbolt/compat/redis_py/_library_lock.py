@@ -4,19 +4,22 @@ from __future__ import annotations
 
 from functools import cache
 from inspect import signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbolt._clients.client_types import unwrap_client
 from redbolt._engine import EngineChoice
-from redbolt.compat.redis_py._library import REDIS, library_for, library_lock_class
+from redbolt.compat.redis_py._library import REDIS, Library, library_for, library_lock_class
 from redbolt.compat.redis_py._methods import Replacements, original_of
+
+if TYPE_CHECKING:
+    from redbolt.compat.redis_py._common import CompatLockBase
 
 __all__ = ["convert_to_library_lock", "init_as_library_lock"]
 
 _NOT_COPIED = ("__init__", "__dict__", "__weakref__", "__module__", "__doc__", "__annotations__")
 
 
-def convert_to_library_lock(lock: Any, client: object, reason: str) -> None:
+def convert_to_library_lock(lock: CompatLockBase[Any], client: object, reason: str) -> None:
     """Replace the methods of a compat lock with those of the library's lock. Overrides of a subclass stay.
 
     Raises:
@@ -40,7 +43,7 @@ def _may_be_a_client(obj: object) -> bool:
     return hasattr(type(obj), "__getattr__") or hasattr(obj, "set") or hasattr(obj, "register_script")
 
 
-def init_as_library_lock(lock: Any, client: object, **settings: Any) -> None:
+def init_as_library_lock(lock: CompatLockBase[Any], client: object, **settings: Any) -> None:
     """Run the library's constructor, after `convert_to_library_lock`."""
     lock_class = lock._library_lock_class
     if "raise_on_release_error" not in _parameters_of(lock_class):
@@ -54,7 +57,12 @@ def _parameters_of(lock_class: type) -> frozenset[str]:
 
 
 @cache
-def _subclass_with_library_methods(library: Any, is_mock: bool, cls: Any, compat_class: Any) -> type:
+def _subclass_with_library_methods(
+    library: Library | None,
+    is_mock: bool,
+    cls: type[CompatLockBase[Any]],
+    compat_class: type[CompatLockBase[Any]],
+) -> type:
     """Return a subclass of ``cls`` in which the methods of the library's lock replace those of
     ``compat_class``.
 
@@ -62,7 +70,7 @@ def _subclass_with_library_methods(library: Any, is_mock: bool, cls: Any, compat
     its first client on the class, and a mock's script would not release a real client's lock.
     """
     if hasattr(cls, "_library_lock_class"):
-        return cls  # type: ignore[no-any-return]
+        return cls
     library = library or REDIS
     lock_class = library_lock_class(library, compat_class._for_asyncio)
     namespace = {
