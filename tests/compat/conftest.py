@@ -4,7 +4,17 @@ from contextlib import closing
 
 import pytest
 
+from redbolt.local import LocalCluster
 from tests.compat.harness import MODES, Harness
+from tests.support.crowds import (  # noqa: F401
+    after_rush,
+    callers,
+    client,
+    contenders,
+    crowd_backoffs,
+    crowded,
+    stretched_limits,
+)
 
 
 @pytest.fixture(params=MODES)
@@ -23,3 +33,9 @@ def harness(api, mode, library, engine_kind, monkeypatch):
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     with closing(Harness(api, mode, library)) as harness:
         yield harness
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=0) as servers:
+        yield servers

@@ -1,14 +1,18 @@
 """Fixtures for the servers and the scenario in which a rule is checked."""
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
+from urllib.parse import urlsplit
 
 import pytest
+import redis
+import redis.asyncio
 
 from redbolt._holders import idle_blocks
 from tests.conformance.scenario import Scenario
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
+from tests.support.proxy import FaultProxy
 from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 
@@ -43,3 +47,24 @@ def _shared_servers(request):
 @pytest.fixture(autouse=True)
 def _isolate_test(_shared_servers, _isolate_test):
     """Start the shared servers before the file descriptor leak check begins, since they outlive the test."""
+
+
+@pytest.fixture
+def proxies(servers, monkeypatch):
+    """Put a proxy in front of each server, for all locks of the scenario."""
+    with ExitStack() as stack:
+        fault_proxies, urls = [], []
+        for url in servers.urls:
+            parts = urlsplit(url)
+            fault_proxies.append(stack.enter_context(FaultProxy((parts.hostname, parts.port))))
+            urls.append(
+                url.replace(
+                    f"{parts.hostname}:{parts.port}", f"{fault_proxies[-1].host}:{fault_proxies[-1].port}"
+                )
+            )
+        monkeypatch.setattr(servers, "urls", urls)
+
+        if hasattr(servers, "client"):
+            servers.client = stack.enter_context(redis.Redis.from_url(urls[0]))
+            servers.async_client = redis.asyncio.Redis.from_url(urls[0])
+        yield fault_proxies

@@ -11,7 +11,6 @@ import redbolt.zookeeper
 from tests.conformance.cases import rule
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import ZooKeeperServers
-from tests.conformance.test_unanswered_release import proxies  # noqa: F401
 from tests.support.clients import eventually
 
 GRACE = 0.2  # seconds to wait, so that a call that wrongly gives up has time to do so
@@ -54,7 +53,7 @@ class Job:
 
 
 @pytest.fixture
-def job(proxies, scenario, case):  # noqa: F811
+def job(proxies, scenario, case):
     yield Job(scenario, proxies, case[2])
     redbolt.zookeeper.close()  # close the sessions before the proxies shut down
     redbolt.close()

@@ -8,7 +8,6 @@ from redbolt import LockLost, NodesUnavailable
 from redbolt._sql.database import Database
 from tests.conformance.cases import rule
 from tests.conformance.scenario import TIMEOUT
-from tests.conformance.test_unanswered_release import proxies  # noqa: F401
 from tests.support.clients import eventually
 
 
@@ -83,7 +82,7 @@ def test_compat_lock_is_owned_again_if_its_key_returns(scenario):
     assert hold.leave() is None
 
 
-def disconnect(scenario, proxies):  # noqa: F811
+def disconnect(scenario, proxies):
     scenario.servers.wait_for_writes()
     for proxy in proxies:
         proxy.refuse()
@@ -91,7 +90,7 @@ def disconnect(scenario, proxies):  # noqa: F811
 
 
 @rule("direct", has_owned, features={"renewal"})
-def test_outage_during_owned_is_no_loss_and_its_error_asks_for_a_release(proxies, scenario):  # noqa: F811
+def test_outage_during_owned_is_no_loss_and_its_error_asks_for_a_release(proxies, scenario):
     def is_owned():
         with suppress(NodesUnavailable):
             return hold.do(lambda lock: lock.owned())
@@ -109,7 +108,7 @@ def test_outage_during_owned_is_no_loss_and_its_error_asks_for_a_release(proxies
 
 
 @rule("direct", lambda lock_type: lock_type.name == "Lock", lacks={"renewal"})
-def test_error_of_owned_asks_for_a_release_after_the_session_timeout(proxies, scenario):  # noqa: F811
+def test_error_of_owned_asks_for_a_release_after_the_session_timeout(proxies, scenario):
     """On ZooKeeper, the query is retried for longer than the lock is valid."""
     hold = scenario.enter(*scenario.object_entries[0])
     disconnect(scenario, proxies)

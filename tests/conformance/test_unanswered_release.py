@@ -1,9 +1,5 @@
 """An unanswered release never hides a loss, because a retry cannot tell what the first request did."""
 
-from contextlib import ExitStack
-from urllib.parse import urlsplit
-
-import pytest
 import redis
 import redis.asyncio
 
@@ -13,28 +9,6 @@ from tests.conformance.entry_styles import WITH_STATEMENT
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.test_conformance import is_loss, snapshot_held_by_other_client
 from tests.support.clients import eventually
-from tests.support.proxy import FaultProxy
-
-
-@pytest.fixture
-def proxies(servers, monkeypatch):
-    """Put a proxy in front of each server, for all locks of the scenario."""
-    with ExitStack() as stack:
-        fault_proxies, urls = [], []
-        for url in servers.urls:
-            parts = urlsplit(url)
-            fault_proxies.append(stack.enter_context(FaultProxy((parts.hostname, parts.port))))
-            urls.append(
-                url.replace(
-                    f"{parts.hostname}:{parts.port}", f"{fault_proxies[-1].host}:{fault_proxies[-1].port}"
-                )
-            )
-        monkeypatch.setattr(servers, "urls", urls)
-
-        if hasattr(servers, "client"):
-            servers.client = stack.enter_context(redis.Redis.from_url(urls[0]))
-            servers.async_client = redis.asyncio.Redis.from_url(urls[0])
-        yield fault_proxies
 
 
 @rule("direct", lambda lock_type: lock_type.leased and lock_type.confirms_release)

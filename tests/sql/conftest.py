@@ -6,6 +6,7 @@ from redbolt._sql import database as databases
 from redbolt._sql import row, table
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.proxy import FaultProxy
+from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
 
 
 @pytest.fixture(autouse=True)

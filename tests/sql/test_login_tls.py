@@ -8,7 +8,7 @@ import pytest
 from redbolt import SetupError
 from redbolt.sql import Lock
 from tests.sql.helpers import engine_for, lock_once
-from tests.support.tls_databases import CERTIFIED, UNCERTIFIED, tls_mariadb, tls_postgresql  # noqa: F401
+from tests.support.tls_databases import CERTIFIED, UNCERTIFIED
 
 pytestmark = pytest.mark.optional
 

@@ -15,7 +15,6 @@ from tests.sql.idle_time import stay_idle
 from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.round_trips import Network
-from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
@@ -43,11 +42,11 @@ def check_round_trips(server):
     assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 
 
-def test_lock_on_postgresql_takes_two_round_trips_after_an_idle_period(tls_postgresql):  # noqa: F811
+def test_lock_on_postgresql_takes_two_round_trips_after_an_idle_period(tls_postgresql):
     check_round_trips(tls_postgresql)
 
 
-def test_lock_on_mariadb_takes_two_round_trips_after_an_idle_period(tls_mariadb):  # noqa: F811
+def test_lock_on_mariadb_takes_two_round_trips_after_an_idle_period(tls_mariadb):
     check_round_trips(tls_mariadb)
 
 

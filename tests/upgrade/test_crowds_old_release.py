@@ -1,7 +1,5 @@
 """During a rolling upgrade, workers that race and workers that take turns share a crowded redis-py lock."""
 
-# ruff: noqa: F811
-
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -11,7 +9,6 @@ import pytest
 import redbolt
 from tests.support import forked, old_release
 from tests.support.clients import eventually
-from tests.support.crowds import contenders  # noqa: F401
 
 pytestmark = [pytest.mark.gate, pytest.mark.optional, pytest.mark.slow]  # needs git
 

@@ -2,6 +2,13 @@
 
 import pytest
 
+from tests.support.crowds import (  # noqa: F401
+    after_rush,
+    contenders,
+    crowd_backoffs,
+    crowded,
+    stretched_limits,
+)
 from tests.support.deployments import LOCK_TYPES, Deployment
 from tests.support.waiters import waiters  # noqa: F401
 
