@@ -2,20 +2,12 @@
 replacement.
 """
 
-# ruff: noqa: F811
-
 import pytest
 
 from redbolt.compat.redis_py import _release_watch
 from redbolt.compat.redis_py._queue_entry import QueueEntry
 from tests.support.clients import eventually, raw
-from tests.support.crowds import (  # noqa: F401
-    TIMEOUT,
-    Contenders,
-    callers,
-    crowded,
-    stretched_limits,
-)
+from tests.support.crowds import TIMEOUT, Contenders
 from tests.support.proxy import FaultProxy
 
 
@@ -55,14 +47,23 @@ def test_dispatcher_that_is_replaced_during_a_join_fails_no_acquire(callers, val
 
     def join_and_retire(entry, crowd):
         status = yield from join(entry, crowd)
-        [[watch]] = _release_watch._wait_queues.values()
+        [[watch]] = _release_watch._local_waiters.values()
         watch._listener.dispatcher.retire()
         joins.append(status)
         return status
 
-    monkeypatch.setattr(QueueEntry, "join", join_and_retire)
     with Contenders(valkey) as contenders:
         lock = callers.lock(callers.connect(valkey))
+        acquiring = callers.start(lock.acquire)
+        contenders.await_join()
+        contenders.release()
+        assert acquiring.result(TIMEOUT)
+        callers.do(lock.release)
+        contenders.await_quit()
+
+        # The dispatcher is subscribed now, so the next waiter joins before it tracks the key.
+        monkeypatch.setattr(QueueEntry, "join", join_and_retire)
+        contenders.acquire()
         acquiring = callers.start(lock.acquire)
         eventually(lambda: joins)
         contenders.release()
@@ -77,7 +78,7 @@ def test_waiter_tracks_its_key_on_a_new_dispatcher_that_is_already_connected(cal
         lock = callers.lock(client)
         acquiring = callers.start(lock.acquire)
         contenders.await_watcher()
-        [[watch]] = _release_watch._wait_queues.values()
+        [[watch]] = _release_watch._local_waiters.values()
         eventually(lambda: watch._is_tracked)
 
         # Replace the dispatcher, and let its waiter notice that only after another has connected.

@@ -10,7 +10,7 @@ import pytest
 import redbolt
 from redbolt.compat.redis_py import _release_watch
 from tests.compat.harness import Harness
-from tests.compat.test_client_types import cluster, cluster_client  # noqa: F401
+from tests.compat.test_client_types import cluster_client
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor
 
@@ -18,7 +18,7 @@ LONG_SLEEP = 40
 
 
 def waiters():
-    return [waiter for queue in list(_release_watch._wait_queues.values()) for waiter in queue]
+    return [waiter for waiters in list(_release_watch._local_waiters.values()) for waiter in waiters]
 
 
 def is_listening(count=1):
@@ -43,7 +43,7 @@ def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, bac
 
 
 @pytest.mark.heavy
-def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):  # noqa: F811
+def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):
     other = Harness("threads", "compat")
     holder = other.library_lock(cluster_client(other, cluster), "busy", 50)
     assert holder.acquire()
