@@ -67,23 +67,38 @@ def test_two_of_four_nodes_do_not_grant_a_lock(engine_kind, valkeys):
 
 
 def test_a_hand_off_that_only_a_minority_accepts_is_undone(engine_kind, valkeys):
-    with Deployment("RedLock", engine_kind, list(valkeys)) as five_nodes:
-        lock, waiters = five_nodes.lock(node_timeout=NODE_TIMEOUT), Waiters(five_nodes.lock)
-        assert lock.acquire()
-        lock.release()  # all connections are open now
-        assert lock.acquire()
-        assert lock.lease.token  # reading the token forces the hand-off to replace it
-        waiters.join(0)
-        for server in five_nodes.in_order()[:3]:
+    accepting, *refusing = servers = list(valkeys)[:3]
+    with ExitStack() as stack:
+        proxies = [stack.enter_context(FaultProxy(server)) for server in refusing]
+        urls = [node.url for node in (accepting, *proxies)]
+        lock = redbolt.RedLock(urls, NAME, LONG_TIMEOUT, node_timeout=LONG_TIMEOUT, engine=engine_kind)
+        holder = Holder(lock)
+        old_token = holder.lease.token  # reading the token forces the hand-off to replace it
+        eventually(lambda: all(token_on(server) == old_token for server in servers))
+        for server in refusing:
             raw(server, "SET", NAME, FOREIGN_TOKEN)
-        with suppress(redbolt.LockLost):  # whether the release raises depends on the order of the replies
-            lock.release()
-        assert_no_keys_left(five_nodes.in_order()[3:])
-        assert waiters.served == []
-        # Delete only the other client's tokens: the last two nodes may already hold the waiter's token.
-        for server in five_nodes.in_order()[:3]:
-            raw(server, "DEL", NAME)
-        waiters.end()
+        waiters = Waiters(lambda: lock)
+        waiters.join(0)
+
+        # The exchange stays undecided until the test has seen its token, which only the undo deletes.
+        for proxy in proxies:
+            proxy.hold("down")
+        releasing = holder.start_release()
+        eventually(lambda: token_on(accepting) != old_token, what="the minority accepts the exchange")
+        new_token = token_on(accepting)
+        assert new_token is not None
+        for proxy in proxies:
+            proxy.clear_faults()
+
+        try:
+            with suppress(redbolt.LockLost):  # whether the release raises depends on the order of the replies
+                releasing.result()
+            eventually(lambda: token_on(accepting) != new_token, what="the exchange is undone")
+            assert waiters.served == []
+        finally:
+            for server in refusing:
+                raw(server, "DEL", NAME)
+            waiters.end()
 
 
 def test_a_hand_off_does_not_overwrite_the_token_of_another_client(single_node):

@@ -1,7 +1,5 @@
 """How a process detects a crowd, and how its waiters back off if they cannot use the server-side queue."""
 
-# ruff: noqa: F811
-
 from types import SimpleNamespace
 
 import pytest
@@ -13,20 +11,14 @@ from redbolt._waiting import crowds
 from redbolt._waiting.crowds import Crowd, RaceCounter, max_ignore_ns
 from tests.support.actors import each_api
 from tests.support.clients import eventually
-from tests.support.crowds import (  # noqa: F401
+from tests.support.crowds import (
     LONG,
     MAX_IGNORE,
-    RACE_INTERVAL,
     SECOND_NS,
     TIMEOUT,
     add_user,
-    after_rush,
-    contenders,
-    crowd_backoffs,
-    crowded,
     end_waits,
     keeps_waiting,
-    stretched_limits,
 )
 
 MS = 1_000_000
@@ -142,15 +134,28 @@ def rare_polls(monkeypatch):
 
 
 @each_api
-def test_lock_backs_off_after_losing_races(locks, contenders, crowd_backoffs):
+@pytest.mark.usefixtures("rare_polls")
+def test_lock_backs_off_after_losing_races(locks, contenders, crowd_backoffs, clock, monkeypatch):
+    # The backoff is half the time between two races. Stretch that time, so that only the clock ends it.
+    note_lost_race = Crowd.note_lost_race
+    monkeypatch.setattr(
+        Crowd, "note_lost_race", lambda crowd, _: note_lost_race(crowd, 2 * MAX_IGNORE * SECOND_NS)
+    )
     acquiring = locks.start(locks.create())
     contenders.await_watcher()
     assert crowd_backoffs == []
 
-    contenders.win_races(4)
-    (backoff,) = eventually(lambda: crowd_backoffs, 10, "the waiter backs off")
-    assert backoff > 0
+    def win_race():
+        if contenders.is_watched():
+            contenders.acquire()
+        return crowd_backoffs
+
+    (backoff,) = eventually(win_race, 10, "the waiter backs off")
+    assert backoff > MAX_IGNORE / 2
     contenders.release()
+    assert keeps_waiting(acquiring)
+
+    clock(backoff)
     assert acquiring.result(TIMEOUT)
 
 
