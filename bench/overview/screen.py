@@ -18,8 +18,8 @@ __all__ = ["Row", "Section", "draw", "verdict"]
 WIDTH = 100
 MIN_SIGNIFICANT_RATIO = 1.05  # two results whose ratio is below this count as equal
 NOISE_STANDARD_ERRORS = 3  # a difference within this many standard errors counts as noise
-# Results that differ by this factor or more are never reported as equal, even in a noisy run.
-MAX_TIE_RATIO = 1.5
+# Results that differ by more than this factor are never reported as equal, even in a noisy run.
+MAX_TIE_RATIO = 1.15
 COLOURS = {"ours": "green", "peer": "blue", "limit": "white"}
 
 
@@ -67,11 +67,9 @@ def verdict(section: Section, row: Row) -> str:
     first, speedup = peers[0], speedup_over(peers[0])
     if first in distinct:
         return f"{speedup:.1f} x {first.name}"
-    return (
-        f"about equal to {first.name}"
-        if 1 / MAX_TIE_RATIO < speedup < MAX_TIE_RATIO
-        else "too noisy to compare"
-    )
+    if max(speedup, 1 / speedup) <= MAX_TIE_RATIO:
+        return f"about equal to {first.name}"
+    return f"noisy: {speedup:.1f} x {first.name}"
 
 
 def _is_noise(row: Row, peer: Row) -> bool:

@@ -23,9 +23,11 @@ def verdict_for(ours, *, more_is_better=False, **peers):
         ([110, 111, 109, 110, 112], "loses to first"),
         ([103] * 5, "about equal to first"),
         ([97] * 5, "about equal to first"),
-        ([120, 80, 130, 90, 125], "about equal to first"),
-        ([80, 120, 70, 110, 75], "about equal to first"),
-        ([30, 200, 40, 150, 20], "too noisy to compare"),
+        ([114, 80, 130, 90, 125], "about equal to first"),
+        ([88, 120, 70, 110, 75], "about equal to first"),
+        ([120, 80, 130, 90, 125], "noisy: 0.8 x first"),
+        ([83, 120, 70, 110, 75], "noisy: 1.2 x first"),
+        ([30, 200, 40, 150, 20], "noisy: 2.5 x first"),
     ],
 )
 def test_verdict_names_a_winner_only_beyond_the_noise_between_passes(ours, expected):
