@@ -11,6 +11,7 @@ from redbolt._redis.server_errors import (
     lacks_hello,
     should_try_next_variant,
 )
+from redbolt._waiting.server_queue import is_queue_refusal
 
 M = ErrorCategory
 ERROR_MEANINGS = {
@@ -23,6 +24,8 @@ ERROR_MEANINGS = {
     b"NOSCRIPT No matching script. Please use EVAL.": M.FALL_BACK_ONCE,
     b"NOSCRIPT No matching script.": M.FALL_BACK_ONCE,
     b"OOM command not allowed when used memory > 'maxmemory'.": M.FALL_BACK_ONCE,
+    b"ERR Error running script (call to f_1): @user_script:1: @user_script: 1: -OOM command not allowed "
+    b"when used memory > 'maxmemory'. ": M.FALL_BACK_ONCE,
     b"WRONGTYPE Operation against a key holding the wrong kind of value": M.WRONG_TYPE,
     b"ERR Error running script (call to f_1): @user_script:1: WRONGTYPE Operation": M.WRONG_TYPE,
     b"ERR Key should be of string type if conditions are specified": M.WRONG_TYPE,
@@ -86,3 +89,9 @@ def test_only_some_errors_mean_that_hello_is_unsupported() -> None:
         assert lacks_hello(text), text
     for text in (b"ERR max number of clients reached", b"WRONGPASS x", b"DENIED x", b"LOADING x"):
         assert not lacks_hello(text), text
+
+
+def test_full_memory_in_a_script_of_redis_6_does_not_turn_the_queue_off() -> None:
+    in_script = "ERR Error running script (call to f_1): @user_script:1: @user_script: 1: "
+    assert not is_queue_refusal(f"{in_script}-OOM command not allowed when used memory > 'maxmemory'. ")
+    assert is_queue_refusal(f"{in_script}The user executing the script can't run this command or subcommand")

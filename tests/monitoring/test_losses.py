@@ -14,6 +14,7 @@ import redis.asyncio
 
 import redbolt
 import redbolt.asyncio
+import redbolt.compat
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK
 
@@ -143,6 +144,22 @@ def test_lock_losses_detects_json_and_stream_group_writes(
 
         with pytest.raises(AssertionError, match="wrote without the lock"):
             lock_losses(write)
+
+
+def test_lock_losses_ignores_the_lock_of_redis_py_after_install(
+    lock_losses, valkey: LocalNode, caplog
+) -> None:
+    def sell() -> None:
+        with redis.Redis.from_url(valkey.url) as shop, shop.lock("lock:chairs", 10):
+            shop.set("chairs", 4)
+
+    undo = redbolt.compat.install()
+    try:
+        with pytest.raises(AssertionError, match="no line of code ran while a lock was held"):
+            lock_losses(sell)
+    finally:
+        undo()
+    assert [record for record in caplog.records if record.exc_info] == []
 
 
 def test_lock_losses_fails_if_the_code_holds_no_lock(lock_losses) -> None:
