@@ -41,3 +41,17 @@ def test_environment_keeps_its_python_or_is_made_anew(tmp_path, state, expected)
 
     calls = (tmp_path / "calls").read_text().splitlines()
     assert [call for call in calls if call.startswith("-m ")] == expected
+
+
+def test_environment_whose_creation_fails_does_not_count_as_working(tmp_path):
+    (tmp_path / "pyproject.toml").touch()
+    write_program(tmp_path / "new/python", "true")
+    write_program(
+        tmp_path / "python", '[ "$2" != venv ] || { mkdir -p .venv/bin; cp new/* .venv/bin; false; }'
+    )
+
+    command = ["make", "-f", MAKEFILE, ".venv/.bench", "PYTHON=./python", "INSTALL=true"]
+    run = subprocess.run(command, cwd=tmp_path, env={"PATH": os.environ["PATH"]}, capture_output=True)
+
+    assert run.returncode
+    assert not (tmp_path / ".venv/bin/python").exists()
