@@ -51,6 +51,7 @@ class Model:
         self.pick, self.holds = pick, []
         self.written = self.expiry = 0  # when a call last set the lease, and its end without renewal
         self.longest_lease = 0
+        self.expiry_at_adoption = 0  # an adopter's shorter lease does not lower the key's TTL
 
     @property
     def renewed_until(self):
@@ -98,6 +99,7 @@ class Model:
 
     def adopt(self, now, options):
         self._note_renewals(now)
+        self.expiry_at_adoption = max(self.expiry_at_adoption, self.expiry)
         self.longest_lease = max(self.longest_lease, options.lease)
         for hold in self.holds:
             hold.adopter = options

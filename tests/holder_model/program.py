@@ -358,7 +358,8 @@ class Program:
         if not view.held:
             assert self.is_deleted or now() >= self.least.end, f"the lock is lost: {self.lost.reason}"
             if not self.is_deleted:  # the key outlives a lease that an adopter's `max_hold` has cut short
-                self._jump(max(self.most.expiry - now(), 0) + self.most.notice)
+                key_expiry = max(self.most.expiry, self.most.expiry_at_adoption)
+                self._jump(max(key_expiry - now(), 0) + self.most.notice)
             self._handle_loss()
             return
 
