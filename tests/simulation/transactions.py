@@ -360,6 +360,8 @@ class Ledger(Simulation):
 
     async def finish(self, clients: int) -> None:
         """No faults remain: each client can do a transaction, and no lock or connection is left."""
+        if self.seen["full"]:
+            await asyncio.sleep(1)  # a client tries no new connection for a second after a rejection
         for client in range(clients):
             await self.find_lost_connections(client)
             self.supply()
