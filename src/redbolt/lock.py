@@ -154,10 +154,12 @@ class RedLock(QuorumLock, Lock):
     ``node_timeout``, ``engine``, ``clock_drift_factor``, ``restart_grace`` and the replica options apply to
     both styles. All other options apply only to a named lock. A warning is logged once for an ignored option.
 
-    If ``node_timeout`` is not set, a short adaptive timeout applies in two cases. First, it applies to the
-    remaining servers once a quorum has replied with a split vote. Second, it applies to the server that
-    stores the wait queue, as long as a majority of the other servers is available. This timeout is at least
-    50 ms, and is based on the recent latency of a majority of the servers:
+    If ``node_timeout`` is not set, a short adaptive timeout applies to:
+
+    - servers that have not replied, once a quorum has replied with a split vote;
+    - the server that stores the wait queue, if a majority is available without it.
+
+    This timeout is at least 50 ms, and is based on the recent latency of a majority of the servers:
 
     - The first request of a process, and every renewal, use the maximum timeout.
     - A request that must connect, or check an idle connection, uses 12 times the latency plus a quarter of

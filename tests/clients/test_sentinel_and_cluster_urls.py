@@ -67,7 +67,7 @@ def test_sentinel_url_options_are_converted_to_bools_and_numbers() -> None:
         ("sentinel://a/main/two", "needs the name of the primary"),
         ("sentinel://a,,b/main", "addresses cannot be read"),
         ("sentinel://a/main?sentinel_passwort=word", "its sentinels do not support: passwort$"),
-        ("sentinel://a/main?sentinel_socket_timeout=word", "the value of socket_timeout cannot be used"),
+        ("sentinel://a/main?sentinel_socket_timeout=word", "the value of socket_timeout is invalid"),
         ("sentinel://a:99999/main", "addresses cannot be read"),
         ("cluster://a:0", "addresses cannot be read"),
         ("cluster://a/name", "only a database"),

@@ -31,7 +31,7 @@ async def after_acquire(lock):
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("rows", [in_block, after_acquire])
-def test_busy_stream_is_never_sampled(valkey, rows, monkeypatch):
+def test_frame_of_a_running_generator_is_never_read(valkey, rows, monkeypatch):
     """With the GIL, its absence is pretended. The free-threaded stage runs this without it."""
     samples, polls = [], []
     is_suspended = idle_blocks.is_suspended_at_yield
