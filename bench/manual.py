@@ -86,7 +86,7 @@ SERVER_ROW_LABELS = {
 METHOD_PARAGRAPH = re.compile(r"(?<=## Method\n\n)(?:.+\n)+")
 """The paragraph that says when and where the figures were measured."""
 READMES = "README.md", "README.zh-CN.md"
-PERFORMANCE, COMPAT = "docs/performance.md", "docs/compat.md"
+PERFORMANCE, QUEUE = "docs/performance.md", "docs/queue.md"
 FLEET_TABLE = re.compile(r"^\| unmigrated \|.*\n(?:\|.*\n)+", re.MULTILINE)
 PANELS_BY_PLOT = {"overview.svg": readme_figures.PANELS, "headline.svg": readme_figures.README_PANELS}
 
@@ -276,7 +276,7 @@ def migration_table() -> str:
 
 
 def fleet_table() -> str:
-    """Return the table of docs/compat.md: how migrated and unmigrated processes share a saturated lock."""
+    """Return the table of docs/queue.md: how migrated and unmigrated processes share a saturated lock."""
 
     def label(lock: str) -> str:
         return ", ".join(part if part == "redis-py" else f"`{part}`" for part in lock.split(", "))
@@ -381,12 +381,12 @@ def performance(page: str, only_overview: bool) -> str:
 
 def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's pages and the READMEs, with updated figures, under the folder ``into``."""
-    old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, COMPAT)}
+    old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, QUEUE)}
     new = {name: readme_figures.with_figures(old[name], overview()) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
     if not only_overview:
-        [old_table] = FLEET_TABLE.findall(old[COMPAT])
-        new[COMPAT] = old[COMPAT].replace(old_table, fleet_table())
+        [old_table] = FLEET_TABLE.findall(old[QUEUE])
+        new[QUEUE] = old[QUEUE].replace(old_table, fleet_table())
 
     (into / "docs").mkdir(exist_ok=True)
     for name, text in new.items():

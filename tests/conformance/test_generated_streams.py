@@ -1,6 +1,6 @@
 """Seeded streams: how an asynchronous generator locks, which task runs each step, and how each task ends.
 
-The rules are those of "Who holds a lock" in asyncio.md. `STREAM_SEED` draws other programs.
+The rules are those of "Locks in generators" in asyncio.md. `STREAM_SEED` draws other programs.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How long one holder keeps a lock, according to leases.md and guarantees.md.
+"""How long one holder keeps a lock, according to leases.md, lock-types.md and guarantees.md.
 
 Where the manual allows two results, a model takes the one that ``pick`` selects. So ``Model(min)`` gives the
 time until which the lock is promised, and ``Model(max)`` the time by which it must be lost.

@@ -13,7 +13,12 @@ from tests.support.docs import ROOT, Runner, blocks
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 API_ENTRY = re.compile(r"^::: (redbolt(?:\.[A-Za-z]\w*)+)$", re.MULTILINE)  # public names only
 USES_FRAMEWORK = re.compile(r"^(from|import) [\w.]*(django|fastapi|sqlalchemy|psycopg)", re.MULTILINE)
-PYTHON_BLOCKS = [block for page in PAGES for block in blocks(page) if block.info.startswith("python")]
+PYTHON_BLOCKS = [
+    block
+    for page in PAGES
+    for block in blocks(page)
+    if block.info.startswith("python") and "zk://" not in block.code  # see test_zookeeper_example.py
+]
 
 
 @pytest.fixture(scope="module")

@@ -1,9 +1,9 @@
 """Find the code blocks of the documentation, and run each of them in its own process.
 
 The addresses in a block are replaced by those of three test servers: ``redis://localhost:6379`` and
-``redis://a`` by the first, ``redis://b`` by the second, ``redis://c`` by the third. ``await`` is allowed
-outside of functions. pytest runs a block that contains tests. If ``# -> text`` follows an expression, the
-``repr()`` of its value must be this text.
+``redis://a`` by the first, ``redis://b`` by the second, ``redis://c`` by the third. A Sentinel or cluster
+URL gets its own servers. ``await`` is allowed outside of functions. pytest runs a block that contains tests.
+If ``# -> text`` follows an expression, the ``repr()`` of its value must be this text.
 """
 
 import ast
@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from inspect import CO_COROUTINE
 from pathlib import Path
@@ -90,6 +90,16 @@ def _run(block: Block, urls: Sequence[str]) -> None:
     if re.search(r"^ *(async )?def test_", code, re.MULTILINE):
         _run_tests(code)
         return
+    with ExitStack() as stack:
+        if re.search(r"(sentinel|cluster)://", code):
+            # Imported late, because a block may have to apply gevent's patches first.
+            from tests.support.docs_deployments import with_real_hosts
+
+            code = with_real_hosts(code, stack)
+        _run_program(block, code)
+
+
+def _run_program(block: Block, code: str) -> None:
     tree = ast.parse("\n" * block.line + code, block.page)
     tree = Expectations(("\n" * block.line + code).splitlines()).visit(tree)
     command = compile(tree, ROOT / block.page, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)

@@ -108,7 +108,7 @@ def _check_run(
     expected_failures = suite.expected_failures if class_ == STRICT else {}
     expected = Counter(passed=suite.cases - len(expected_failures), failed=len(expected_failures))
     outcomes: Counter[str] = Counter(report["outcomes"])
-    known = ", as docs/compat.md says" if expected_failures and outcomes == expected else ""
+    known = ", as the manual says" if expected_failures and outcomes == expected else ""
     summary = ", ".join(f"{count} {outcome}" for outcome, count in sorted(outcomes.items())) or "nothing"
     print(
         f"{_name_of(suite)}, {class_}, {report['engine']} engine: {summary} of"
