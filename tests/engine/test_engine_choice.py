@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import redis
 
 import redbolt
 from redbolt._engine import engine_for
@@ -224,3 +225,9 @@ def test_the_core_is_not_loaded_if_the_pure_engine_is_forced(valkey: LocalNode) 
 @pytest.mark.heavy
 def test_lock_can_use_the_native_engine_after_an_import_with_pure_forced(valkey: LocalNode) -> None:
     assert run_python(LOCK_PROGRAM.format(url=valkey.url, engine="native"), "pure") == "native True True"
+
+
+def test_engine_of_a_redis_py_lock_without_install_names_the_next_step(tmp_path):
+    lock = redis.Redis.from_url(f"unix://{tmp_path}/s").lock("name")  # creating a lock does not connect
+    with pytest.raises(TypeError, match=r"call redbolt\.compat\.install\(\) first"):
+        redbolt.engine(lock)
