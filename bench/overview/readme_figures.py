@@ -77,6 +77,8 @@ def with_figures(readme: str, results: Results) -> str:
         (remote, _uncontended_cells(results, REMOTE_REDLOCK, "redlock-py", "RedLock")),
         (loopback, _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock")),
         (remote, _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock")),
+        (loopback, _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", INSTALLED)),
+        (remote, _uncontended_cells(results, REMOTE_LOCK, "redis-py", INSTALLED)),
         (remote, _contended_cells(results)),
         (loopback, _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", "Lock")),
         (remote, _lock_sales_cells(results, LOCK_SALES, "redis-py", "Lock")),

@@ -11,7 +11,7 @@ from bench import manual
 from bench.overview import readme_figures
 from tests.long.benchmark.fake_results import overview, write_results
 
-PAGES = *manual.READMES, manual.PERFORMANCE, manual.COMPAT
+PAGES = *manual.READMES, manual.PERFORMANCE, manual.QUEUE
 RESULT_IN_PROSE = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
 """Matches a benchmark result that is stated in prose."""
 
@@ -53,6 +53,8 @@ def test_readme_speed_table_is_filled_with_the_measured_figures(page, rewritten_
         ["redlock-py: 9,043 µs", "1,856 µs", "4.9x"],
         ["redis-py: 89 µs", "23 µs", "3.9x"],
         ["redis-py: 1,625 µs", "1,395 µs", "1.2x"],
+        ["redis-py: 89 µs", "41 µs", "2.2x"],
+        ["redis-py: 1,625 µs", "1,429 µs", "1.1x"],
         ["redis-py: 822 ms<br>`sleep=0.005`: 67 ms", "103 ms", "8.0x<br>0.7x"],
         ["redis-py: 3,000 (0%)", "2,000 (99%)", "0.7x"],
         ["redis-py: 289 (0%)", "289 (94%)", "1.0x"],
@@ -71,8 +73,8 @@ def test_every_table_of_the_manual_gets_new_figures_and_keeps_its_headings(rewri
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
 
 
-def test_migration_guide_gets_the_figures_of_the_mixed_fleet(rewritten_folder):
-    [table] = manual.FLEET_TABLE.findall(read(rewritten_folder, manual.COMPAT))
+def test_queue_page_gets_the_figures_of_the_mixed_fleet(rewritten_folder):
+    [table] = manual.FLEET_TABLE.findall(read(rewritten_folder, manual.QUEUE))
 
     assert table.splitlines()[2:] == ["| redis-py, `sleep=0.005` | `Lock` | 77% |"]
 
