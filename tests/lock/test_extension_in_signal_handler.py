@@ -100,6 +100,8 @@ def test_handler_that_extends_at_any_point_of_an_extension_returns(request, urls
     check_each_point(request, new_lock, check)
 
 
+@pytest.mark.slow
+@pytest.mark.gate
 def test_handler_that_extends_a_compat_lock_at_any_point_of_an_extension_returns(
     request, valkey, forced_engine
 ):
@@ -112,7 +114,8 @@ def test_handler_that_extends_a_compat_lock_at_any_point_of_an_extension_returns
             assert lock.extend(100)
         lock.release()
 
-    with redis.Redis.from_url(valkey.url, socket_timeout=0.05) as client:
+    # At some points, the handler waits for the whole timeout. The other calls must meet it on a busy machine.
+    with redis.Redis.from_url(valkey.url, socket_timeout=0.3 * SLACK) as client:
         check_each_point(request, lambda name: redis_py.Lock(client, name, 50, thread_local=False), check)
 
 
