@@ -20,5 +20,5 @@ def test_the_first_example_for_asyncio_works_in_the_console():
             [sys.executable, "-m", "asyncio"], input=typed, capture_output=True, text=True
         )
         assert "Traceback" not in result.stdout + result.stderr
-        assert "held: True" in result.stdout
+        assert "only one task at a time gets here\n" in result.stdout
         assert not client.keys("*order:17")
