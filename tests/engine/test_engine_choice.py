@@ -13,6 +13,7 @@ import pytest
 import redis
 
 import redbolt
+import redbolt.compat
 from redbolt._engine import engine_for
 from redbolt.local import LocalNode
 from redbolt.node import Node
@@ -231,3 +232,12 @@ def test_engine_of_a_redis_py_lock_without_install_names_the_next_step(tmp_path)
     lock = redis.Redis.from_url(f"unix://{tmp_path}/s").lock("name")  # creating a lock does not connect
     with pytest.raises(TypeError, match=r"call redbolt\.compat\.install\(\) first"):
         redbolt.engine(lock)
+
+
+def test_engine_of_another_object_does_not_ask_for_a_second_install():
+    undo = redbolt.compat.install()
+    try:
+        with pytest.raises(TypeError, match=r"^expected a lock, not object$"):
+            redbolt.engine(object())
+    finally:
+        undo()

@@ -1,6 +1,5 @@
 """The examples that need more than `test_docs.py` gives them: Java, or a database with contention."""
 
-import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,6 +7,7 @@ import pytest
 from sqlalchemy import create_engine, text
 
 import redbolt
+from tests.long.interop.conftest import require_java
 from tests.support import redisson
 from tests.support.docs import block_with
 
@@ -24,9 +24,7 @@ def run_java(source):
 
 @pytest.mark.peers
 def test_java_example_gets_the_lock_unless_the_python_example_holds_it(valkey, tmp_path):
-    reason = redisson.missing()
-    if reason and not os.environ.get("REDBOLT_REQUIRE_PEERS"):
-        pytest.skip(reason)
+    require_java()
     source = tmp_path / "Orders.java"
     source.write_text(block_with("docs/redisson.md", "class Orders").replace(EXAMPLE_URL, valkey.url))
     python = block_with("docs/redisson.md", "import redbolt").replace(EXAMPLE_URL, valkey.url)

@@ -10,6 +10,7 @@ from tests.support.clients import raw
 __all__ = ["with_real_hosts"]
 
 DEPLOYMENT_URL = re.compile(r'(?<=")(?:sentinel|cluster)://[^"]+')
+DOWN_AFTER = 60  # seconds; a busy machine must not start a failover
 
 
 def with_real_hosts(code: str, stack: ExitStack) -> str:
@@ -23,7 +24,8 @@ def _start(url: str, stack: ExitStack) -> str:
     if parts.scheme == "cluster":
         deployment = stack.enter_context(LocalCluster(replicas=0))
     else:
-        deployment = stack.enter_context(LocalSentinels(name=parts.path.strip("/")))
+        service = parts.path.strip("/")
+        deployment = stack.enter_context(LocalSentinels(name=service, down_after=DOWN_AFTER))
         sentinel_password = parse_qs(parts.query).get("sentinel_password", [""])[0]
         _require_password(deployment.servers, credentials.removeprefix(":"))
         _require_password(deployment.sentinels, sentinel_password)
