@@ -26,6 +26,7 @@ COMMITS = {
     "0.10.0": "f44b872",
     "0.10.1": "d1a20ba",
     "0.11.0": "fc943db",
+    "0.12.0": "e7b6111",
 }
 """The commit of each release, oldest first. Four releases had the version 0.1.0, so a suffix numbers them."""
 RELEASES = tuple(COMMITS)[1:]
