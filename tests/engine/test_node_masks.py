@@ -1,17 +1,31 @@
-"""An attempt contacts only the nodes in its bit mask."""
+"""An attempt or a request contacts only the nodes in its bit mask."""
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import ExitStack
 
 import pytest
 
+from redbolt._engine.drivers import Request
+from redbolt._redis.commands import RENEW
 from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import eventually
 from tests.support.key_trackers import SHORT_TIMEOUT_NS, attempt_on_nodes, scripted_tracking_node
-from tests.support.requests import TOKEN, InBackground, attempt, causes, node_votes
+from tests.support.requests import (
+    KEY,
+    TOKEN,
+    InBackground,
+    attempt,
+    by_command,
+    causes,
+    node_votes,
+    send_request,
+)
 from tests.support.resp import NIL, OK, error
+from tests.support.scripted_node import ScriptedNode
+from tests.support.steps import expect, send, serve, wait
 from tests.support.timing_checks import timing_check
 
 
@@ -77,3 +91,49 @@ def test_masked_out_node_gets_no_attempt_even_with_an_earlier_write_pending(engi
         assert node_votes(first.result()) == [YES, FAULT]
         time.sleep(0.05)
         assert len(silent.received("SET")) == 1
+
+
+# ---- a write other than an attempt ----
+
+RENEWED = b":1\r\n"
+NOT_HELD = b":0\r\n"
+
+
+def renew_on(engine, indices, quorum=2):
+    request = Request(engine.votes(), RENEW, KEY, (TOKEN, b"1000"), quorum, 30_000_000_000)
+    engine.request(*request.only_for(indices, len(engine.nodes)))
+    return request.votes
+
+
+@pytest.mark.parametrize(
+    ("second_reply", "verdict"), [(RENEWED, GRANTED), (NOT_HELD, REFUSED), (error("OOM no room"), UNDECIDED)]
+)
+def test_write_to_some_nodes_needs_a_whole_quorum_of_them(engine_of, second_reply, verdict) -> None:
+    with ExitStack() as stack:
+        replies = [RENEWED, RENEWED, second_reply]
+        nodes = [stack.enter_context(ScriptedNode(answer=by_command(EVAL=reply))) for reply in replies]
+        votes = renew_on(engine_of(*[node.url for node in nodes]), [1, 2])
+        assert votes.verdict == verdict
+        assert node_votes(votes)[0] == YES
+        assert not votes.maybe_written & 1
+        assert nodes[0].received() == []
+
+
+def test_write_to_some_nodes_does_not_follow_a_pending_write_to_another(engine_of) -> None:
+    may_answer = threading.Event()
+    answer = by_command(EVAL=RENEWED, EVALSHA=RENEWED)
+    with ExitStack() as stack:
+        slow = stack.enter_context(ScriptedNode([expect(), wait(may_answer), send(RENEWED), serve(answer)]))
+        others = [stack.enter_context(ScriptedNode(answer=answer)) for _ in range(2)]
+        engine = engine_of(slow.url, *[node.url for node in others])
+        pending = InBackground(lambda: send_request(engine, RENEW, TOKEN, b"2000", quorum=3, limit=30))
+        eventually(slow.received)
+
+        votes = renew_on(engine, [1, 2])
+        may_answer.set()
+        assert node_votes(votes)[0] == YES
+        assert not votes.maybe_written & 1
+        assert pending.result().verdict == GRANTED
+        eventually(lambda: not engine.pending(TOKEN))
+        assert [command.argv[-1] for command in slow.received()] == [b"2000"]
+        engine.close()
