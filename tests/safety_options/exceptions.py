@@ -43,8 +43,7 @@ REJECTED = {
         "quorum drift", *_OF_A_FACTORY, "connect().lock", "connect().fenced_lock", "connect().multi_lock"
     ): ("this lock uses one server"),
     cells("quorum drift", "transaction: *"): "has no transactions",
-    cells("quorum", "decorator: idempotent"): "results are stored on one",
-    cells("quorum", "decorator of connect(): idempotent"): "Connected|one Redis|one server",
+    cells("quorum", "decorator*: idempotent"): "results are stored on one",
     cells("fence", "nested *: FencedLock"): None,
     cells(
         "fence", *_ON_ONE_SERVER, *_OF_A_FACTORY, "*: ReentrantLock", "*nested*", "extend without it"
@@ -70,7 +69,7 @@ WARNED = {
 
 _OF_THE_CALLER = Limit(
     "leases.md",
-    "`quorum=` and the drift allowance of an extension follow the lock object that makes the call.",
+    "`quorum=` and the drift allowance of an extension, nested call or renewal follow the lock object",
 )
 
 LIMITS = {
@@ -97,9 +96,7 @@ LIMITS = {
     cells("max_hold", "hand over to a lock without it"): Limit(
         "leases.md", "the adopting lock's `max_hold` and `on_lost` apply."
     ),
-    cells("max_hold", "extend far: *"): Limit(
-        "leases.md", "Renewal stops at the release, or after `max_hold`"
-    ),
+    cells("max_hold", "extend far: *"): Limit("leases.md", "An explicit `extend` can outlast `max_hold`."),
     cells("restart_grace", "lease beyond the grace: *"): Limit(
         "redlock.md",
         "Only a lock's constructor compares `restart_grace` with the lease."

@@ -40,11 +40,11 @@ def record_of_a_call(scene, kind, is_retried=False):
 
 def leader(scene, by_factory=False):
     options = {name: value for name, value in scene.options.items() if name != "blocking_timeout"}
+    scene.begin_fault()  # a candidate campaigns as soon as it is created
     if by_factory:
         candidate = scene.api.connect(scene.servers, **options).leader(NAME, timeout=LEASE)
     else:
         candidate = scene.api.leader(scene.servers, NAME, **options)
-    scene.begin_fault()
     with scene.block(candidate):
 
         def leads():
