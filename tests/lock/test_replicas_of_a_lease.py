@@ -275,6 +275,28 @@ def test_renewal_and_nested_calls_that_repeat_it_send_no_wait(new_lock, primary,
         assert primary.take_waits() == []
 
 
+@pytest.mark.parametrize(("confirming", "share"), [(1, 2 / 3), (0, 0.4)])
+def test_nested_acquire_restarts_max_hold_at_its_end_only_with_the_replicas(
+    new_lock, primary, clock, confirming, share
+):
+    with new_lock(replicas=1, renew=True, max_hold=LEASE) as lock:
+        clock(0.6 * LEASE)
+        primary.take_waits()
+        primary.confirming = confirming
+        with lock:
+            assert len(primary.take_waits()) == 1
+            assert_left(lock, share * LEASE)
+
+
+def test_unconfirmed_block_with_max_hold_does_not_cut_the_outer_lease(new_lock, primary):
+    with new_lock(replicas=1) as outer:
+        primary.confirming = 0
+        with new_lock(LEASE / 3, replicas=1, renew=True, max_hold=LEASE / 3):
+            pass
+        assert_left(outer, LEASE)
+        assert not outer.lease.renewed
+
+
 def test_unconfirmed_longer_block_counts_only_as_much_as_the_running_renewal(new_lock, primary, clock):
     with new_lock(replicas=1, renew=True) as lock:
         primary.take_waits()

@@ -4,7 +4,8 @@
 2. The watchdog waits for no replica. So a renewal counts for only two thirds of the shortest TTL that the
    replicas may have. That limit is its *margin*.
 3. A holder's write waits once for the replicas that its lock object or its lease requires. A nested call that
-   only repeats the running renewal does not wait, since the margin covers it.
+   only repeats the running renewal does not wait, since the margin covers it. That ends one lease before
+   ``max_hold``, when renewals stop giving the replicas a whole TTL.
 4. A nested call that lacks only the confirmation of its lease's replicas succeeds. It adds no validity,
    except in place of a running renewal. An acquire that asks for further replicas fails instead.
 """
@@ -24,6 +25,7 @@ __all__ = [
     "extra_timeout_ns",
     "for_nested_call",
     "for_write",
+    "is_renewed_in_full",
     "is_unreplicated",
     "lacks_only_replicas",
     "lower_margin",
@@ -61,6 +63,15 @@ def margin_ns(lease: Lease, length_ms: int, drift_ns: int) -> int:
     return length_ms * 1_000_000 * 2 // 3 - drift_ns
 
 
+def is_renewed_in_full(lease: Lease) -> bool:
+    """Return whether a renewal is running, and ``max_hold`` does not cut its TTL yet."""
+    renewal = lease.renewal
+    terms = lease.renewal_terms
+    if renewal is None or terms is None or not terms.renewed:
+        return False
+    return renewal.until_ns - now_ns() >= terms.lease_ms * 1_000_000
+
+
 def unconfirmed_margin_ns(lease: Lease) -> int:
     """Return the margin of a renewal that an unconfirmed call starts. The replicas have only the old TTL."""
     return (lease.valid_until_ns - now_ns()) * 2 // 3
@@ -89,7 +100,7 @@ def for_nested_call(lease: Lease, options: LockOptions, terms: Terms) -> Replica
     replicas = for_write(lease, options)
     if replicas is None or not covers(lease, replicas):
         return replicas
-    if lease.renewed and terms == lease.renewal_terms:
+    if terms == lease.renewal_terms and is_renewed_in_full(lease):
         return None
     # The call can do without them, so the lease must outlast the wait.
     timeout_ms = min(replicas.timeout_ms, terms.lease_ms // 2, lease._max_wait_ns() // 1_000_000)
