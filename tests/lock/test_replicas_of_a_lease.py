@@ -297,6 +297,26 @@ def test_unconfirmed_block_with_max_hold_does_not_cut_the_outer_lease(new_lock, 
         assert not outer.lease.renewed
 
 
+def test_unconfirmed_blocks_shortly_before_max_hold_do_not_cut_the_lease(new_lock, primary, clock):
+    with new_lock(replicas=1, renew=True, max_hold=LEASE) as lock:
+        clock(0.6 * LEASE)
+        primary.confirming = 0
+        for _ in range(3):
+            with lock:
+                pass
+        assert_left(lock, 0.4 * LEASE)
+
+
+def test_unconfirmed_block_with_max_hold_does_not_cut_an_extended_lease(new_lock, primary):
+    with new_lock(replicas=1) as outer:
+        outer.extend(9 * LEASE)
+        primary.confirming = 0
+        with new_lock(replicas=1, renew=True, max_hold=2 * LEASE):
+            pass
+        assert_left(outer, 10 * LEASE)
+        assert not outer.lease.renewed
+
+
 def test_unconfirmed_longer_block_counts_only_as_much_as_the_running_renewal(new_lock, primary, clock):
     with new_lock(replicas=1, renew=True) as lock:
         primary.take_waits()
