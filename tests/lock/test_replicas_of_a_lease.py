@@ -206,6 +206,7 @@ def test_block_with_the_same_settings_and_no_confirm_reentry_sends_no_wait(new_l
 
 
 @pytest.mark.parametrize(("replicas", "counted"), [(1, LEASE * 2 / 3), (0, LEASE)])
+@pytest.mark.every_case
 def test_renewal_that_a_nested_block_starts_has_a_margin_only_with_replicas(
     new_lock, clock, replicas, counted
 ):
@@ -315,6 +316,29 @@ def test_unconfirmed_block_with_max_hold_does_not_cut_an_extended_lease(new_lock
             pass
         assert_left(outer, 10 * LEASE)
         assert not outer.lease.renewed
+
+
+@pytest.mark.parametrize("confirming", [1, 0])
+def test_extension_outlasts_the_max_hold_of_nested_blocks(new_lock, primary, clock, confirming):
+    inner = new_lock(replicas=1, renew=True, max_hold=2 * LEASE)
+    with new_lock(replicas=1) as outer:
+        outer.extend(9 * LEASE)
+        primary.confirming = confirming
+        with inner, inner:
+            for _ in range(6):  # each takes 0.4 of a lease
+                await_renewal(outer, clock)
+        assert outer.held
+
+
+def test_confirmed_extension_ends_the_renewal_of_a_released_block(new_lock, primary):
+    with new_lock(replicas=1) as outer:
+        with new_lock(replicas=1, renew=True, max_hold=2 * LEASE):
+            primary.confirming = 0
+        assert outer.lease.renewed
+        primary.confirming = 1
+        outer.extend(10 * LEASE, replace_ttl=True)
+        assert not outer.lease.renewed
+        assert_left(outer, 10 * LEASE)
 
 
 def test_unconfirmed_longer_block_counts_only_as_much_as_the_running_renewal(new_lock, primary, clock):

@@ -30,6 +30,7 @@ __all__ = [
     "lacks_only_replicas",
     "lower_margin",
     "margin_ns",
+    "renew_until",
     "require",
     "unconfirmed_margin_ns",
 ]
@@ -83,6 +84,17 @@ def lower_margin(lease: Lease, length_ms: int, drift_ns: int) -> None:
     limit_ns = margin_ns(lease, length_ms, drift_ns)
     if renewal is not None and limit_ns != NEVER:
         renewal.note_unanswered(limit_ns)
+
+
+def renew_until(lease: Lease, extended_ns: int) -> None:
+    """If the margin has cut a confirmed extension, renew until its end, even after ``max_hold``."""
+    renewal = lease.renewal
+    terms = lease.renewal_terms
+    if renewal is None or terms is None:
+        return
+    limit_ns = margin_ns(lease, terms.lease_ms, terms.drift_ns)
+    if limit_ns != NEVER and lease.valid_until_ns - now_ns() <= limit_ns:
+        renewal.bound(max(renewal.until_ns, extended_ns))
 
 
 # ---- rule 3: the replicas that a write waits for ----
