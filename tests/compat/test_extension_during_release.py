@@ -1,14 +1,21 @@
 """A heartbeat's extension that overlaps the release raises the same error as in redis-py."""
 
 import asyncio
+import threading
+from contextlib import ExitStack, suppress
 from functools import partial
+from uuid import uuid4
 
 import pytest
+import redis
 from redis.backoff import NoBackoff
 from redis.exceptions import LockError, LockNotOwnedError
 
+import redbolt
+from redbolt.compat.redis_py import Lock as CompatLock
 from tests.support.clients import eventually, raw
 from tests.support.crowds import LONG, TIMEOUT
+from tests.support.scripted_sentinels import ScriptedSentinel
 
 each_extension = pytest.mark.parametrize("action", ["extend", "reacquire"])
 
@@ -64,3 +71,31 @@ def test_heartbeat_task_right_behind_the_release_gets_a_lock_error(callers, clie
     assert release_error is None
     assert isinstance(error, LockError)  # older versions of redis-py clear the token first
     assert not raw(valkey, "EXISTS", "name")
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("has_sentinels", [False, True])
+def test_release_that_races_with_a_heartbeat_succeeds(forced_engine, valkey, background, has_sentinels):
+    with ScriptedSentinel(uuid4().hex, valkey) as sentinel, ExitStack() as stack:
+        if has_sentinels:
+            sentinels = redis.Sentinel([(sentinel.host, sentinel.port)], sentinel_kwargs={"protocol": 2})
+            stack.callback(sentinels.sentinels[0].close)
+            client = stack.enter_context(sentinels.master_for(sentinel.service))
+        else:
+            client = stack.enter_context(redis.Redis.from_url(valkey.url))
+        stack.callback(redbolt.close)
+
+        def beat(lock, has_begun):
+            has_begun.set()
+            with suppress(redis.exceptions.LockError):
+                lock.extend(600, replace_ttl=True)
+
+        for number in range(1000):
+            lock = CompatLock(client, f"name:{number}", 600, thread_local=False)
+            assert lock.acquire()
+            has_begun = threading.Event()
+            beating = background.submit(beat, lock, has_begun)
+            has_begun.wait()
+            lock.release()
+            beating.result()
+        assert raw(valkey, "DBSIZE") == 0

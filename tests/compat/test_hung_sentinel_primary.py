@@ -120,10 +120,23 @@ def test_release_without_sentinels_ends_and_takes_effect_later(lock, callers, pr
     releasing = callers.start(lock.release)
     eventually(lambda: clock(SOCKET_TIMEOUT / 4) or releasing.done())
 
-    assert isinstance(releasing.exception(), ConnectionError | TimeoutError | None)
+    assert isinstance(releasing.exception(), ConnectionError | TimeoutError)
     assert raw(old, "EXISTS", "name")
     proxy.clear_faults()
     eventually(lambda: clock(1) or not raw(old, "EXISTS", "name"))
+
+
+def test_release_without_sentinels_reports_a_lost_lock(lock, callers, proxy, sentinel, old):
+    hang_during(lock.reacquire, callers, proxy)
+    sentinel.close()
+    raw(old, "SET", "name", "another holder")
+
+    releasing = callers.start(lock.release)
+    assert keeps_waiting(releasing)
+    proxy.clear_faults()
+
+    assert isinstance(releasing.exception(TIMEOUT), LockNotOwnedError | ConnectionError)
+    assert raw(old, "GET", "name") == b"another holder"
 
 
 def test_new_calls_go_on_after_a_failover_without_a_socket_timeout(connect, callers, proxy, sentinel, new):

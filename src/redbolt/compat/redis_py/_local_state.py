@@ -3,15 +3,20 @@
 A subclass may replace ``local``, for example with a wrapper of a context variable. Its ``__getattr__`` may
 raise any error or return anything, and ``getattr`` would call it. So each read uses ``__getattribute__``.
 
-The reads of an uncontended acquire and release repeat `local_state` inline, because their budget of Python
-calls has no room for it. They are in `_wrappers`, `_waiting.is_generated` and `Replacements._sender_for`.
+An uncontended acquire and release have no room in their budget of Python calls for `local_state`. They read
+``__dict__`` directly if the type of ``local`` is in `PLAIN_LOCALS`.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import _thread
+from types import SimpleNamespace
+from typing import Any, Final
 
-__all__ = ["local_state"]
+__all__ = ["PLAIN_LOCALS", "local_state"]
+
+PLAIN_LOCALS: Final = frozenset({_thread._local, SimpleNamespace})
+"""The types of ``local`` that redis-py uses. They always have a dictionary."""
 
 
 def local_state(lock: Any) -> dict[str, Any]:
