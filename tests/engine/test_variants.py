@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 
@@ -9,10 +10,11 @@ import pytest
 
 from redbolt._engine import Engine, Settings
 from redbolt._engine.contract import PROBE_TOKEN
+from redbolt._engine.event_loop import loop_engine
 from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TTL, TYPE, Command
 from redbolt._redis.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
-from tests.support.event_loops import received_commands
+from tests.support.event_loops import on_loop, received_commands
 from tests.support.requests import (
     KEY,
     TOKEN,
@@ -246,6 +248,21 @@ def test_proxy_that_hangs_up_on_a_probe_is_not_probed_again(engine_of, clock) ->
         clock(301)
         assert node_votes(send_request(engine, RELEASE, TOKEN)) == [YES]
         assert [name for name in received_commands(node) if name.startswith("DEL")] == ["DELIFEQ"]
+
+
+@on_loop
+async def test_probe_does_not_cost_an_earlier_release_its_reply(engine_of) -> None:
+    with ScriptedNode(answer=by_command(DELIFEQ=hang_up(), DELEX=hang_up(), EVAL=b":1\r\n")) as node:
+        engine = loop_engine(engine_of(node.url))
+        await engine.request(engine.votes(), EXISTS, KEY, (), 1, 30_000_000_000)  # connects
+        releases = {token: engine.votes() for token in (b"first", b"second")}
+        await asyncio.gather(
+            *[
+                engine.request(votes, RELEASE, KEY, (token,), 1, 30_000_000_000)
+                for token, votes in releases.items()
+            ]
+        )
+        assert [votes.deleted for votes in releases.values()] == [1, 1]
 
 
 def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -> None:
