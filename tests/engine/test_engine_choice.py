@@ -230,14 +230,15 @@ def test_lock_can_use_the_native_engine_after_an_import_with_pure_forced(valkey:
 
 def test_engine_of_a_redis_py_lock_without_install_names_the_next_step(tmp_path):
     lock = redis.Redis.from_url(f"unix://{tmp_path}/s").lock("name")  # creating a lock does not connect
-    with pytest.raises(TypeError, match=r"call redbolt\.compat\.install\(\) first"):
+    message = r"^expected a redbolt lock, not redis\.lock\.Lock\. .* call redbolt\.compat\.install\(\) first"
+    with pytest.raises(TypeError, match=message):
         redbolt.engine(lock)
 
 
 def test_engine_of_another_object_does_not_ask_for_a_second_install():
     undo = redbolt.compat.install()
     try:
-        with pytest.raises(TypeError, match=r"^expected a lock, not object$"):
+        with pytest.raises(TypeError, match=r"^expected a redbolt lock, not object$"):
             redbolt.engine(object())
     finally:
         undo()
