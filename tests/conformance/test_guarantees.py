@@ -23,13 +23,13 @@ TESTS = Path(__file__).parents[1]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
 
 
-def guarantees_text():
-    """docs/guarantees.md without inline markup."""
-    return re.sub(r"\]\(.*?\)|[`*\[]", "", (TESTS.parent / "docs/guarantees.md").read_text())
+def plain_text(page):
+    """A page of docs/ without inline markup."""
+    return re.sub(r"\]\(.*?\)|[`*\[]", "", (TESTS.parent / "docs" / page).read_text())
 
 
 def guaranteed_sentences():
-    section = guarantees_text().split("## What is guaranteed")[1].split("\n## ")[0]
+    section = plain_text("guarantees.md").split("## What is guaranteed")[1].split("\n## ")[0]
     prose = re.sub(r"^(#.*|\|[-| ]*$|\|.*?\||- )|\|$", "\n\n", section, flags=re.MULTILINE)
     return [" ".join(part.split()) for part in re.split(r"\.\s|\n\n", prose) if part.strip()]
 
@@ -41,7 +41,7 @@ def test_each_guarantee_names_its_tests():
 
 
 def test_statements_and_tests_cited_in_guarantees_toml_exist():
-    text = " ".join(guarantees_text().split())
+    text = " ".join((plain_text("guarantees.md") + plain_text("not-guaranteed.md")).split())
     assert [
         first_words for first_words, tests in CHECKED_BY.items() if first_words not in text or not tests
     ] == []

@@ -68,23 +68,23 @@ WARNED = {
 """A part of the warning."""
 
 _OF_THE_CALLER = Limit(
-    "leases.md",
+    "guarantees.md",
     "`quorum=` and the drift allowance of an extension, nested call or renewal follow the lock object",
 )
 
 LIMITS = {
     cells("replicas", "record: once"): Limit(
-        "high-availability.md",
+        "failovers.md",
         "`once` does not wait for replicas to confirm its record, so a failover can repeat the job.",
     ),
     cells("replicas", "record, retried: idempotent"): Limit(
-        "high-availability.md", "A retried `idempotent` call can return a result that no replica has."
+        "failovers.md", "A retried `idempotent` call can return a result that no replica has."
     ),
     cells("replicas fence quorum", "adopt from a lock without it"): Limit(
-        "leases.md",
+        "guarantees.md",
         "`adopt()` sends nothing, so the adopter's `replicas`, `fence` and `quorum` do not cover the grant.",
     ),
-    cells("drift", "adopt from a lock without it"): Limit("leases.md", "`adopt()` sends nothing"),
+    cells("drift", "adopt from a lock without it"): Limit("guarantees.md", "`adopt()` sends nothing"),
     cells("quorum drift", "extend without it", "renewed, nested with it"): _OF_THE_CALLER,
     cells("quorum", "nested without it"): _OF_THE_CALLER,
     cells("drift", "nested with it", "local nested with it"): Limit(
