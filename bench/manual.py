@@ -28,10 +28,11 @@ ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
 OVERVIEWS = "overview", "overview-2", "overview-3"
-FIRST_SECTION_RUNS = *OVERVIEWS, "saturated"
+FIRST_SECTION_RUNS = *OVERVIEWS, "gunicorn", "saturated"
 PLOTTED_ROWS = "workers?:.(Lock|Stock.take|after.install..)$"
 ARGUMENTS_BY_RUN = {
     **dict.fromkeys(OVERVIEWS, "overview"),
+    "gunicorn": "workers --passes 3 --seconds 2 --rows gunicorn",
     "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
     "switch": "switch --only clients",
     "fleet": "switch --only fleet",
@@ -44,10 +45,11 @@ ARGUMENTS_BY_RUN = {
     "ways": f"--ways --engine native {PLAN}",
     "sql": "--sql --passes 12 --seconds 0.15",
     "server": "instructions --rows ^server:",
-    "workers": f"workers --passes 2 --seconds 2 --rows ^32|rush|{PLOTTED_ROWS} --plot workers.svg",
+    "workers": f"workers --passes 2 --seconds 1.5 --rows ^32.workers|{PLOTTED_ROWS} --plot workers.svg",
 }
 TRIAL_OPTIONS = {
     **dict.fromkeys(OVERVIEWS, "--seconds 0.4"),
+    "gunicorn": "--passes 3 --seconds 0.05",
     "switch": "--passes 1 --seconds 1",
     "server": "",
     "renew": "--leases 500 --lease 2 --seconds 3",
@@ -206,7 +208,7 @@ def usage_tables() -> Iterator[str]:
 
 def workers() -> str:
     """Return the table of multi-process sales. Each column is one interleaved measurement."""
-    columns = [rows("workers", title) for title in ("32 workers", "32 gunicorn")]
+    columns = [rows("workers", "32 workers"), rows("gunicorn", readme_figures.GUNICORN)]
 
     def cell(row: Mapping[str, Any]) -> str:
         return f"{row['sales']:,.0f} ({row['share']:.0%}; {row['requests']:.1f})"
@@ -216,14 +218,15 @@ def workers() -> str:
     return markdown(head, body)
 
 
-def rush() -> str:
-    """Return the table of gunicorn workers whose waits for the lock can time out."""
-    formats = {"sales": ",.0f", "wait_p99_ms": ",.0f", "requests": ".1f", "timeouts": ","}
-    body = (
-        (name, *(format(row[figure], spec) for figure, spec in formats.items()))
-        for name, row in rows("workers", "a rush").items()
-    )
-    return markdown(("a rush", "sales per second", "p99 wait in ms", "requests per sale", "timeouts"), body)
+def contenders() -> str:
+    """Return the table of sales by the threads or tasks of one process."""
+    all_rows = rows("sales", "100")
+    shown = {
+        re.sub(r"(?<=, ).*\(\)$", r"`\g<0>`", name): row
+        for name, row in all_rows.items()
+        if "kept" not in name
+    }
+    return speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, all_rows, "sales")
 
 
 def saturated() -> str:
@@ -315,16 +318,12 @@ def databases() -> str:
 
 
 def tables() -> Iterator[str]:
-    """Yield the tables of docs/performance.md, in their order."""
-    yield saturated()
+    """Yield the tables of docs/performance.md, after its first section, in their order."""
     yield from usage_tables()
     yield migration_table()
     yield workers()
-    yield rush()
     yield server_costs()
-    sales = rows("sales", "100")
-    shown = {name: row for name, row in sales.items() if "kept" not in name}
-    yield speeds(("100 contenders", "sales per second", "speed vs. the script"), shown, sales, "sales")
+    yield contenders()
     yield renewals()
     yield rates_table("a granted call", rows("usage", "a granted call"))
     yield relative_speeds(
@@ -368,13 +367,20 @@ def method_paragraph(old: str, only_overview: bool) -> str:
     return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
-def performance(page: str, only_overview: bool) -> str:
-    """Return the text of docs/performance.md with updated figures and unchanged prose."""
-    if only_overview:
-        page = TABLE.sub(saturated(), page, count=1)
-    else:
-        *prose, end = TABLE.split(page)
-        page = "".join(before + table for before, table in zip(prose, tables(), strict=True)) + end
+def with_tables(text: str, new_tables: Iterable[str]) -> str:
+    """Return ``text`` with all its tables replaced, in their order."""
+    *prose, end = TABLE.split(text)
+    return "".join(before + table for before, table in zip(prose, new_tables, strict=True)) + end
+
+
+def performance(page: str, readme: str, only_overview: bool) -> str:
+    """Return the text of docs/performance.md with updated figures, including the tables of ``readme``."""
+    first_section, heading, rest = page.partition("## Method\n")
+    first_section = with_tables(first_section, [*readme_figures.FIGURE_TABLE.findall(readme), saturated()])
+    if not only_overview:
+        rest = with_tables(rest, tables())
+
+    page = first_section + heading + rest
     [old_paragraph] = METHOD_PARAGRAPH.findall(page)
     return page.replace(old_paragraph, method_paragraph(old_paragraph, only_overview))
 
@@ -382,8 +388,9 @@ def performance(page: str, only_overview: bool) -> str:
 def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's pages and the READMEs, with updated figures, under the folder ``into``."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, QUEUE)}
-    new = {name: readme_figures.with_figures(old[name], overview()) for name in READMES}
-    new[PERFORMANCE] = performance(old[PERFORMANCE], only_overview)
+    figures = readme_figures.comparisons([read(name) for name in OVERVIEWS], read("gunicorn"))
+    new = {name: readme_figures.with_figures(old[name], figures) for name in READMES}
+    new[PERFORMANCE] = performance(old[PERFORMANCE], new["README.md"], only_overview)
     if not only_overview:
         [old_table] = FLEET_TABLE.findall(old[QUEUE])
         new[QUEUE] = old[QUEUE].replace(old_table, fleet_table())

@@ -1,16 +1,31 @@
-"""Builds the README's speed table and plot from the results of ``python -m bench overview --json``."""
+"""Builds the README's tables and plots from the JSON results of ``bench overview`` and ``bench workers``."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import Any, NamedTuple
 
 from bench.harness.patching import INSTALLED
+from bench.workers.shop import REDIS_PY
 
-__all__ = ["MAX_BAR_RATIO", "PANELS", "README_PANELS", "SPEED_TABLE", "panels", "section", "with_figures"]
+__all__ = [
+    "FIGURE_TABLE",
+    "MAX_BAR_RATIO",
+    "PANELS",
+    "README_PANELS",
+    "Comparison",
+    "cells",
+    "comparisons",
+    "panels",
+    "section",
+    "with_figures",
+]
 
 Results = Mapping[str, Any]
+Runs = Sequence[float]
+"""The values of one figure, one for each run."""
 
 LOOPBACK_REDLOCK = "Uncontended RedLock on 5 servers, on loopback"
 REMOTE_REDLOCK = "Uncontended RedLock on 5 servers, +0.5"
@@ -21,12 +36,23 @@ LOOPBACK_SALES = "Sales per second on loopback"
 CATALOGUE_SALES = "Sales per second of 1,000 items"
 REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
-REDIS_PY_FAST_POLL = "redis-py, sleep=0.005"
+GUNICORN, RUSH = "32 gunicorn", "a rush"
 
-SPEED_TABLE = re.compile(r"(?m)(?<=^\|---\|---\|--:\|--:\|--:\|\n)(?:\|.*\n)+")
-"""Matches the rows of a README's speed table. The first cell is a label, and the rest are figures."""
+FIGURE_TABLE = re.compile(r"(?m)^\|.*\n\|---(?:\|--:)+\|\n(?:\|.*\n)+")
+"""Matches a README table whose rows have a label, followed by figures in right-aligned columns."""
+MAX_SPREAD = 1.2
+"""A figure is shown as a range if its highest ratio to the alternative exceeds the lowest by this factor."""
 MAX_BAR_RATIO = 8
 """A bar is truncated at this multiple of the shortest bar in its panel."""
+
+
+class Comparison(NamedTuple):
+    """One row of a README table. The first column is the alternative, and the others are redbolt's."""
+
+    columns: Sequence[Runs]
+    more_is_better: bool = False
+    unit: str = ""
+    decimals: int = 0
 
 
 class Panel(NamedTuple):
@@ -69,77 +95,92 @@ def section(results: Results, title: str) -> Mapping[str, Any]:
     return found
 
 
-def with_figures(readme: str, results: Results) -> str:
-    """Return a README, in any language, with new figures in its table of speeds."""
-    [old] = SPEED_TABLE.findall(readme)
-    loopback, remote = _round_trip(results, LOOPBACK_LOCK), _round_trip(results, REMOTE_LOCK)
-    figures = [
-        (remote, _uncontended_cells(results, REMOTE_REDLOCK, "redlock-py", "RedLock")),
-        (loopback, _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", "Lock")),
-        (remote, _uncontended_cells(results, REMOTE_LOCK, "redis-py", "Lock")),
-        (loopback, _uncontended_cells(results, LOOPBACK_LOCK, "redis-py", INSTALLED)),
-        (remote, _uncontended_cells(results, REMOTE_LOCK, "redis-py", INSTALLED)),
-        (remote, _contended_cells(results)),
-        (loopback, _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", "Lock")),
-        (remote, _lock_sales_cells(results, LOCK_SALES, "redis-py", "Lock")),
-        (loopback, _lock_sales_cells(results, LOOPBACK_SALES, "redis-py", INSTALLED)),
-        (remote, _lock_sales_cells(results, LOCK_SALES, "redis-py", INSTALLED)),
-        (remote, _lock_sales_cells(results, CATALOGUE_SALES, "redis-py", INSTALLED)),
-        (remote, _lock_sales_cells(results, REDLOCK_SALES, "redlock-py", "RedLock")),
-        (remote, _sales_cells(results, STOCK_SALES, "Lua script", "Stock.take")),
+def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Comparison]]:
+    """Return the rows of each README table, in their order.
+
+    Args:
+        overviews: several runs of ``bench overview``.
+        gunicorn: one run of ``bench workers``. Each of its passes counts as a run.
+    """
+
+    def overview(title: str, *names: str) -> list[Runs]:
+        return [[_value(results, title, name) for results in overviews] for name in names]
+
+    def workers(title: str, figure: str) -> list[Runs]:
+        [table] = (each for each in gunicorn["scenarios"] if each["title"].startswith(title))
+        rows = {row["row"]: row for row in table["rows"]}
+        return [[one[figure] for one in rows[name]["per_pass"]] for name in (REDIS_PY, INSTALLED, "Lock")]
+
+    locks = "redis-py", INSTALLED, "Lock"
+    redlocks = "redlock-py", "RedLock"
+    one_server = [
+        Comparison(overview(LOOPBACK_LOCK, *locks), unit=" µs"),
+        Comparison(overview(REMOTE_LOCK, *locks), unit=" µs"),
+        Comparison(overview(CATALOGUE_SALES, *locks), more_is_better=True),
+        Comparison(overview(LOCK_SALES, *locks), more_is_better=True),
+        Comparison(overview(LOOPBACK_SALES, *locks), more_is_better=True),
     ]
-
-    new = ""
-    for row, (round_trip, cells) in zip(old.splitlines(), figures, strict=True):
-        case = row.split("|")[1].strip()
-        new += f"| {' | '.join([case, round_trip, *cells])} |\n"
-    return readme.replace(old, new)
-
-
-def _values(results: Results, title: str) -> dict[str, float]:
-    return {row["name"]: row["value"] for row in section(results, title)["rows"]}
-
-
-def _round_trip(results: Results, title: str) -> str:
-    """Return the measured round-trip time. The C baseline makes two round trips, and does nothing else."""
-    return f"{_values(results, title)['C baseline'] / 2:,.0f} µs"
-
-
-def _format_speedups(*ratios: float) -> str:
-    return "<br>".join(f"{ratio:.0f}x" if ratio >= 10 else f"{ratio:.1f}x" for ratio in ratios)
+    behind_gunicorn = [
+        Comparison(workers(RUSH, "wait_p99_ms"), unit=" ms"),
+        Comparison(workers(RUSH, "timeouts")),
+        Comparison(workers(RUSH, "sales"), more_is_better=True),
+        Comparison(workers(RUSH, "requests"), decimals=1),
+        Comparison(workers(GUNICORN, "sales"), more_is_better=True),
+    ]
+    five_servers = [
+        Comparison(overview(REMOTE_REDLOCK, *redlocks), unit=" µs"),
+        Comparison(overview(REDLOCK_SALES, *redlocks), more_is_better=True),
+    ]
+    hot_item = [
+        Comparison(overview(LOCK_SALES, "redis-py", "transaction"), more_is_better=True),
+        Comparison(overview(STOCK_SALES, "Lua script", "Stock.take"), more_is_better=True),
+    ]
+    return [one_server, behind_gunicorn, five_servers, hot_item]
 
 
-def _uncontended_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
-    times = _values(results, title)
-    return (
-        f"{peer}: {times[peer]:,.0f} µs",
-        f"{times[ours]:,.0f} µs",
-        _format_speedups(times[peer] / times[ours]),
-    )
+def _value(results: Results, title: str, name: str) -> float:
+    [row] = (each for each in section(results, title)["rows"] if each["name"] == name)
+    return float(row["value"])
 
 
-def _contended_cells(results: Results) -> tuple[str, str, str]:
-    waits = _values(results, CONTENDED)
-    default, tuned, ours = waits["redis-py"], waits[REDIS_PY_FAST_POLL], waits["Lock"]
-    peers = f"redis-py: {default:,.0f} ms<br>`sleep=0.005`: {tuned:,.0f} ms"
-    return peers, f"{ours:,.0f} ms", _format_speedups(default / ours, tuned / ours)
+def with_figures(readme: str, tables: Sequence[Sequence[Comparison]]) -> str:
+    """Return a README, in any language, with new figures in its tables. Headings and labels stay."""
+    for old, rows in zip(FIGURE_TABLE.findall(readme), tables, strict=True):
+        head, rule, *old_lines = old.splitlines()
+        lines = [head, rule]
+        for line, row in zip(old_lines, rows, strict=True):
+            label = line.split("|")[1].strip()
+            lines.append(f"| {' | '.join([label, *cells(row)])} |")
+        readme = readme.replace(old, "\n".join(lines) + "\n")
+    return readme
 
 
-def _sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
-    rates = _values(results, title)
-    # In a trial run, the slices can be too short for the peer to sell anything.
-    gain = _format_speedups(rates[ours] / rates[peer]) if rates[peer] else "n/a"
-    return f"{peer}: {rates[peer]:,.0f}", f"{rates[ours]:,.0f}", gain
+def cells(row: Comparison) -> list[str]:
+    """Return each column's median, or its range if the runs disagree. The best median is bold."""
+    alternative, *ours = row.columns
+    unstable = [_is_unstable(runs, alternative) for runs in ours]
+    # Either side of a ratio can make it vary, so the alternative shows its range too.
+    shows_range = [any(unstable), *unstable]
+
+    # Compare rounded figures, so that cells that read the same are both bold.
+    medians = [round(median(runs), row.decimals) for runs in row.columns]
+    best = max(medians) if row.more_is_better else min(medians)
+
+    texts = []
+    for runs, middle, is_range in zip(row.columns, medians, shows_range, strict=True):
+        low, high = (f"{value:,.{row.decimals}f}" for value in (min(runs), max(runs)))
+        text = f"{low}\N{EN DASH}{high}" if is_range and low != high else f"{middle:,.{row.decimals}f}"
+        text += row.unit
+        texts.append(f"**{text}**" if middle == best else text)
+    return texts
 
 
-def _lock_sales_cells(results: Results, title: str, peer: str, ours: str) -> tuple[str, str, str]:
-    """Return the cells of a sales row, with each lock's fairness or p99 wait in parentheses."""
-    rows = section(results, title)["rows"]
-    details = {
-        row["name"]: row["text"].partition("; ")[2].removesuffix(" fair").removeprefix("p99 ") for row in rows
-    }
-    peer_sales, our_sales, gain = _sales_cells(results, title, peer, ours)
-    return f"{peer_sales} ({details[peer]})", f"{our_sales} ({details[ours]})", gain
+def _is_unstable(ours: Runs, alternative: Runs) -> bool:
+    """Return whether the ratio of two figures differs by more than `MAX_SPREAD` between runs."""
+    if 0 in alternative:
+        return True  # such a run has no ratio, so a median could hide any difference
+    ratios = [own / other for own, other in zip(ours, alternative, strict=True)]
+    return max(ratios) > MAX_SPREAD * min(ratios)
 
 
 def panels(results: Results, shown: Sequence[Panel] = PANELS) -> list[dict[str, Any]]:

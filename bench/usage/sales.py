@@ -20,6 +20,7 @@ __all__ = ["INITIAL_STOCK", "SCRIPT", "Sales", "SoldOut", "deduct", "verify_sale
 CONTENDERS = 100
 INITIAL_STOCK = 10**9
 MIN_SPEEDUP_BY_STYLE = {"update": 3.0, "with": 0.8}
+CALL_BY_STYLE = {"update": "lock.update()", "with": "with lock.transaction()"}
 SCRIPT = """
 local left = tonumber(redis.call('get', KEYS[1]))
 if left < 1 then return redis.error_reply('sold out') end
@@ -28,6 +29,7 @@ return left - 1
 """
 NOTE = """\
 Threads are compared with the script sent by redis.Redis, tasks with the one sent by redis.asyncio.Redis.
+Each sale creates a lock, except in the rows with a kept lock.
 Starved: contenders without a second sale, in the worst pass. After each slice the stock must be exact, and
 each sale must have seen another remainder; otherwise the row fails."""
 
@@ -78,7 +80,9 @@ class Sales(Table):
             script = f"{kind}, Lua script"
             yield RowSpec(script, partial(self._row, kind, "script", True))
             for style, reuses_lock in product(MIN_SPEEDUP_BY_STYLE, (True, False)):
-                name = f"{kind}, {style}, {'kept' if reuses_lock else 'new'} lock"
+                name = f"{kind}, {CALL_BY_STYLE[style]}"
+                if reuses_lock:
+                    name += ", kept lock"
                 target = MIN_SPEEDUP_BY_STYLE[style] if engine == "native" else 0.0
                 yield RowSpec(name, partial(self._row, kind, style, reuses_lock), script, target, engine)
 

@@ -24,7 +24,7 @@ def failed_row(name: str, error: Exception) -> Result:
 
 
 def measured_row(name: str, passes: Mapping[str, Sequence[Any]], peers: Mapping[str, str]) -> Result:
-    """Return a row's median figures, and its throughput relative to its peers in the same passes.
+    """Return a row's median figures, those of each pass, and its throughput relative to its peers.
 
     Args:
         name: the row.
@@ -34,6 +34,7 @@ def measured_row(name: str, passes: Mapping[str, Sequence[Any]], peers: Mapping[
     own = passes[name]
     medians = map(median, zip(*own, strict=True))
     row: Result = {"row": name, **dict(zip(own[0]._fields, medians, strict=True))}
+    row["per_pass"] = [one._asdict() for one in own]
 
     for key, peer in peers.items():
         pairs = zip(own, passes.get(peer, ()), strict=False)

@@ -45,14 +45,15 @@ def test_both_readmes_have_the_same_code_examples():
 
 
 def test_both_readmes_have_the_same_figures():
-    english, chinese = (re.findall(r"(?m)\| (?:red[\w-]+|Lua script): .*", read(page)) for page in READMES)
+    english, chinese = (re.findall(r"(?m)(?<=\S )(?:\| [*\d][^|\n]*)+\|$", read(page)) for page in READMES)
 
-    assert len(english) == 13
+    assert len(english) == 14
     assert english == chinese
 
 
 def test_readme_installs_the_demo_extras_before_it_runs_the_demo():
-    install, demo, *_ = code_without_prose(next(blocks("README.md"))).splitlines()
+    [commands] = (block for block in blocks("README.md") if block.info == "sh")
+    install, demo, *_ = code_without_prose(commands).splitlines()
 
     assert {"cli", "embedded"} <= set(re.findall(r"\w+", install))
     assert demo == "redbolt demo"

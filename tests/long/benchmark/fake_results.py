@@ -22,9 +22,13 @@ ROWS = {
         },
         "a granted call": {"a limiter": None},
     },
-    "workers": {title: {"Stock.take": None} for title in ("32 workers", "32 gunicorn", "a rush")},
+    "workers": {"32 workers": {"Lock": None}},
+    "gunicorn": {
+        title: dict.fromkeys(("Lock", "after install()", "redis-py lock"))
+        for title in ("32 gunicorn", "a rush")
+    },
     "saturated": {f"{load.buyers}, {load.hold * 1000:g} ms holds": {"Lock": None} for load in manual.LOADS},
-    "sales": {"100 contenders": {"a script": None, "update": "a script"}},
+    "sales": {"100 contenders": {"a script": None, "threads, lock.update()": "a script"}},
     "renew": {"2,000 renewed leases": {"RedLock": None}},
     "peers": {
         "one node": {manual.NATIVE_LOCK: None, "a lock": None},
@@ -53,6 +57,7 @@ def overview():
     rows = [
         {"name": "redis-py", "kind": "peer", "value": 1000, "text": "1,000; p99 600 ms"},
         {"name": "after install()", "kind": "ours", "value": 1200, "text": "1,200; p99 300 ms"},
+        {"name": "Lock", "kind": "ours", "value": 1300, "text": "1,300; p99 200 ms"},
     ]
     results["sections"].append({"title": "Sales per second of 1,000 items, +0.5 ms RTT", "rows": rows})
     return results
@@ -79,6 +84,7 @@ def row(name, peer):
         "nodes_percent": 5,
         "nodes": 5,
     }
+    figures["per_pass"] = [dict(figures)] * 3
     return figures | {"peer": peer, "speed_redisson": 1} if peer else figures
 
 

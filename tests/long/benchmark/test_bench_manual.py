@@ -11,6 +11,8 @@ from bench import manual
 from bench.overview import readme_figures
 from tests.long.benchmark.fake_results import overview, write_results
 
+DASH = "\N{EN DASH}"
+HEADLINE_PAGES = *manual.READMES, manual.PERFORMANCE
 PAGES = *manual.READMES, manual.PERFORMANCE, manual.QUEUE
 RESULT_IN_PROSE = re.compile(r"\d\s*(?:times|x\b|%|µs|us\b|倍)|\d,\d{3}|(?:twice|half) as")
 """Matches a benchmark result that is stated in prose."""
@@ -23,10 +25,16 @@ def read(folder, page):
 def prose(text):
     """Return a page's text without the parts that a benchmark run rewrites."""
     if "## Method" not in text:
-        return readme_figures.SPEED_TABLE.sub("", manual.FLEET_TABLE.sub("", text))
+        return readme_figures.FIGURE_TABLE.sub("", manual.FLEET_TABLE.sub("", text))
     for part in manual.TABLE, manual.METHOD_PARAGRAPH:
         text = part.sub("", text)
     return text
+
+
+def figures(text):
+    """Return the cells of a page's headline tables, without their headings and labels."""
+    rows = (row for table in readme_figures.FIGURE_TABLE.findall(text) for row in table.splitlines()[2:])
+    return [row.strip("| ").split(" | ")[1:] for row in rows]
 
 
 @pytest.fixture
@@ -45,31 +53,72 @@ def rewritten_folder(folder):
     return folder
 
 
-@pytest.mark.parametrize("page", manual.READMES)
-def test_readme_speed_table_is_filled_with_the_measured_figures(page, rewritten_folder):
-    [table] = readme_figures.SPEED_TABLE.findall(read(rewritten_folder, page))
-
-    assert [row.strip("| ").split(" | ")[2:] for row in table.splitlines()] == [
-        ["redlock-py: 9,043 µs", "1,856 µs", "4.9x"],
-        ["redis-py: 89 µs", "23 µs", "3.9x"],
-        ["redis-py: 1,625 µs", "1,395 µs", "1.2x"],
-        ["redis-py: 89 µs", "41 µs", "2.2x"],
-        ["redis-py: 1,625 µs", "1,429 µs", "1.1x"],
-        ["redis-py: 822 ms<br>`sleep=0.005`: 67 ms", "103 ms", "8.0x<br>0.7x"],
-        ["redis-py: 3,000 (0%)", "2,000 (99%)", "0.7x"],
-        ["redis-py: 289 (0%)", "289 (94%)", "1.0x"],
-        ["redis-py: 3,000 (0%)", "3,300 (20%)", "1.1x"],
-        ["redis-py: 289 (0%)", "300 (40%)", "1.0x"],
-        ["redis-py: 1,000 (600 ms)", "1,200 (300 ms)", "1.2x"],
-        ["redlock-py: 49 (0%)", "118 (91%)", "2.4x"],
-        ["Lua script: 2,877", "4,514", "1.6x"],
+@pytest.mark.parametrize("page", HEADLINE_PAGES)
+def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_folder):
+    assert figures(read(rewritten_folder, page)) == [
+        ["89 µs", "41 µs", "**23 µs**"],
+        ["1,625 µs", "1,429 µs", "**1,395 µs**"],
+        ["1,000", "1,200", "**1,300**"],
+        ["289", "**300**", "289"],
+        ["3,000", "**3,300**", "2,000"],
+        ["**1,200 ms**"] * 3,
+        ["**3**"] * 3,
+        ["**77,777**"] * 3,
+        ["**5.2**"] * 3,
+        ["**77,777**"] * 3,
+        ["9,043 µs", "**1,856 µs**"],
+        ["49", "**118**"],
+        ["289", "**626**"],
+        ["2,877", "**4,514**"],
     ]
+
+
+@pytest.mark.parametrize(
+    ("columns", "expected"),
+    [
+        pytest.param([[100, 100, 100], [50, 55, 60]], ["100", "**55**"], id="a fifth"),
+        pytest.param([[100, 100, 100], [50, 55, 61]], ["100", f"**50{DASH}61**"], id="over a fifth"),
+        pytest.param([[100, 200, 400], [50, 100, 200]], ["200", "**100**"], id="steady ratio"),
+        pytest.param(
+            [[40, 50, 90], [60, 61, 62]], [f"**40{DASH}90**", f"60{DASH}62"], id="noisy alternative"
+        ),
+        pytest.param([[40, 50, 90], [0, 0, 0], [0, 0, 0]], ["50", "**0**", "**0**"], id="no timeouts"),
+        pytest.param([[0, 5, 9], [0, 0, 1]], [f"0{DASH}9", f"**0{DASH}1**"], id="no ratio"),
+    ],
+)
+def test_cell_shows_a_range_if_its_ratio_differs_by_over_a_fifth(columns, expected):
+    assert readme_figures.cells(readme_figures.Comparison(columns)) == expected
+
+
+def test_ranges_reach_the_pages_and_survive_a_second_write(folder, tmp_path, monkeypatch):
+    slow_run = overview()
+    readme_figures.section(slow_run, readme_figures.STOCK_SALES)["rows"][1]["value"] = 2000
+    (folder / "overview-2.json").write_text(json.dumps(slow_run))
+    gunicorn = manual.read("gunicorn")
+    gunicorn["scenarios"][1]["rows"][0]["per_pass"][0]["timeouts"] = 9
+    (folder / "gunicorn.json").write_text(json.dumps(gunicorn))
+
+    manual.write_pages(folder)
+    monkeypatch.setattr(manual, "ROOT", folder)
+    manual.write_pages(tmp_path)
+
+    for page in HEADLINE_PAGES:
+        assert ["2,877", f"**2,000{DASH}4,514**"] in figures(read(folder, page))
+        assert ["**3**", "**3**", f"**3{DASH}9**"] in figures(read(folder, page))
+        assert read(tmp_path, page) == read(folder, page)
+
+
+def test_performance_page_has_the_tables_of_the_readme():
+    readme, page = (read(manual.ROOT, name) for name in ("README.md", manual.PERFORMANCE))
+
+    assert readme_figures.FIGURE_TABLE.findall(page) == readme_figures.FIGURE_TABLE.findall(readme)
 
 
 def test_every_table_of_the_manual_gets_new_figures_and_keeps_its_headings(rewritten_folder):
     old, new = (read(each, manual.PERFORMANCE) for each in (manual.ROOT, rewritten_folder))
 
-    assert all(re.search(r"77,?7|7\.7", table) for table in manual.TABLE.findall(new))
+    other_tables = manual.TABLE.findall(readme_figures.FIGURE_TABLE.sub("", new))
+    assert all(re.search(r"77,?7|7\.7", table) for table in other_tables)
     assert re.findall(r"(?m)^\|.*\n(?=\|---)", new) == re.findall(r"(?m)^\|.*\n(?=\|---)", old)
 
 
@@ -86,12 +135,12 @@ def test_saturated_table_shows_a_longer_wait_as_a_lower_speed(tail, speed, monke
     assert f"| Lock | 40 (96%; {speed}) |" in manual.saturated()
 
 
-def test_workers_table_takes_every_cell_from_the_workers_run(folder):
-    assert manual.workers().splitlines()[2:] == ["| Stock.take" + " | 77,777 (50%; 5.2)" * 2 + " |"]
+def test_workers_table_shows_sales_fairness_and_requests(folder):
+    assert manual.workers().splitlines()[2:] == ["| Lock" + " | 77,777 (50%; 5.2)" * 2 + " |"]
 
 
-def test_rush_table_shows_sales_wait_requests_and_timeouts(folder):
-    assert manual.rush().splitlines()[2:] == ["| Stock.take | 77,777 | 1,200 | 5.2 | 3 |"]
+def test_contenders_table_shows_calls_as_code(folder):
+    assert manual.contenders().splitlines()[3] == "| threads, `lock.update()` | 77,777 | 1.0 |"
 
 
 @pytest.mark.parametrize(("is_optimised", "build"), [(True, "an"), (False, "not an")])
@@ -185,7 +234,7 @@ def test_plot_labels_redbolt_bars_and_omits_unmeasured_rows():
     assert quorum == ["redlock-py", "redbolt RedLock"]
     assert sales == ["redis-py", "redbolt install()", "redbolt Lock", "redbolt transaction"]
     assert loopback_sales == ["redis-py", "redbolt install()", "redbolt Lock"]
-    assert catalogue == ["redis-py", "redbolt install()"]
+    assert catalogue == ["redis-py", "redbolt install()", "redbolt Lock"]
     assert stock == ["Lua script", "redbolt Stock.take"]
 
 

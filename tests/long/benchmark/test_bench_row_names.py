@@ -11,6 +11,7 @@ from tests.long.benchmark.helpers import bench
     ("options", "ids"),
     [
         ("sales --rows one.article:.tasks,.with,.new", ["100-contenders-for-one-article"]),
+        ("sales --rows one.item:.tasks,.update,.kept", ["100-contenders-for-one-article"]),
         ("workers --rows workers,.0.5.ms.away:.Lock$", ["2-workers-0.5-ms-away"]),
     ],
 )

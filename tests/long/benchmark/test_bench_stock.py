@@ -128,14 +128,14 @@ def test_asyncio_stock_command_reports_a_lock_that_oversells(broken_lock):
 def test_sales_command_completes_all_sales_and_starves_no_caller():
     [rows] = bench_json("sales --passes 1 --cycles 2 --seconds 60").values()
     assert [(row["cycles"], row["starved"]) for row in rows.values()] == [(200, 0)] * 10
-    assert rows["tasks, update, new lock"]["speed_script"]["median"] > 0
+    assert rows["tasks, lock.update()"]["speed_script"]["median"] > 0
 
 
 def test_sales_command_reports_sales_that_do_not_reduce_the_stock():
     """Transactions refuse to commit under a broken lock, so this test breaks the sale instead."""
     setup = "from bench.usage import sales; sales.deduct = lambda stock, tx: int(tx[stock])"
-    [rows] = bench_json("sales --passes 1 --cycles 2 --rows with,.new", setup=setup, status=1).values()
-    assert "the stock fell by 0 in 200 sales" in rows["tasks, with, new lock"]["notes"][0]
+    [rows] = bench_json("sales --passes 1 --cycles 2 --rows transaction..$", setup=setup, status=1).values()
+    assert "the stock fell by 0 in 200 sales" in rows["tasks, with lock.transaction()"]["notes"][0]
     assert "wrong" not in rows["tasks, Lua script"]
 
 
