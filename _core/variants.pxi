@@ -28,7 +28,8 @@ cdef inline int choose_variant(Request* r, Connection* conn) noexcept nogil:
     if node.verified_variants[r.command] >> preferred & 1:
         return preferred
     cdef bint has_other_callers = r.loop_request != NULL and conn.pending_count
-    if node.fallback_commands[r.command] and not (node.no_probes or conn.has_probe or r.sends_asking or has_other_callers):
+    cdef bint may_probe = not (node.no_probes or conn.has_probe or r.sends_asking or has_other_callers)
+    if node.fallback_commands[r.command] and may_probe:
         queue_probe(r, conn, preferred)
     node.fallback_commands[r.command] = 1
     r.fallback_nodes |= bit_of(conn.node)

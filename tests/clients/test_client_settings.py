@@ -425,7 +425,7 @@ def test_engine_function_reports_a_locks_engine_and_why_it_was_chosen(
     ):
         assert redbolt.engine(other) == (engine_kind, "forced by engine=")
     assert redbolt.engine(RedisPyLock(redis.Redis(), "name", engine=engine_kind)).name == engine_kind
-    with pytest.raises(TypeError, match="a lock"):
+    with pytest.raises(TypeError, match="expected a redbolt lock"):
         redbolt.engine(object())  # type: ignore[arg-type]
 
 
