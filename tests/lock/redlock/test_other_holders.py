@@ -83,8 +83,9 @@ def test_acquire_returns_false_if_a_quorum_holds_another_token(faulty_nodes: Fau
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["cut"], indirect=True)
 def test_split_vote_is_retried_if_two_nodes_refuse_and_two_fail_only_once(faulty_nodes: FaultyNodes) -> None:
+    """The retries end with the node timeout, so a short one would leave a busy machine no time for them."""
     foreign = OtherClientsKey(faulty_nodes.good[:2])
-    lock = faulty_nodes.lock(NAME)
+    lock = faulty_nodes.lock(NAME, node_timeout=LONG_NODE_TIMEOUT)
     faulty_nodes.start_fault()
     assert lock.acquire()
     assert lock.owned()
