@@ -44,7 +44,9 @@ from tests.support.scripted_node import ScriptedNode
 from tests.support.server_clock import ServerClock
 from tests.support.tasks import AsyncDeployment
 
-pytest_plugins = [f"tests.support.{name}" for name in ("selection", "shards", "timing_retries", "stalls")]
+pytest_plugins = [
+    f"tests.support.{name}" for name in ("selection", "shards", "parts", "timing_retries", "stalls")
+]
 # Failed assertions in the helper modules of these folders show their values too.
 pytest.register_assert_rewrite(
     *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))

@@ -1,4 +1,4 @@
-"""With ``--shards``, each test file runs exactly once, and a failure in any worker fails the run."""
+"""With ``--shards`` or ``--part``, each test file runs exactly once, and any failure fails the run."""
 
 import os
 import subprocess
@@ -11,15 +11,15 @@ ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.slow, pytest.mark.gate(whole=True)]
 
 
-def run_sharded(folder, files):
+def run_sharded(folder, files, sharing=("--dist=each", "--shards")):
     (folder / "pytest.ini").touch()
     for name, text in files.items():
         path = folder / "tests" / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
 
-    plugins = ["-p", "xdist.plugin", "-p", "tests.support.shards"]
-    options = ["--import-mode=importlib", "--numprocesses=2", "--dist=each", "--shards", "-rp"]
+    plugins = ["-p", "xdist.plugin", "-p", "tests.support.shards", "-p", "tests.support.parts"]
+    options = ["--import-mode=importlib", "--numprocesses=2", *sharing, "-rp"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", *plugins, *options]
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=60)
@@ -43,3 +43,20 @@ def test_a_fault_in_one_worker_fails_the_run(tmp_path, text):
     done = run_sharded(tmp_path, {"test_a.py": "def test(): pass", "test_b.py": text})
     assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
     assert "test_b.py" in done.stdout
+
+
+def test_parts_together_run_each_file_once(tmp_path):
+    names = ["test_a.py", "test_b.py", "folder/test_c.py"]
+    passed = []
+    for part in ("1/2", "2/2"):
+        done = run_sharded(tmp_path, dict.fromkeys(names, "def test(): pass"), [f"--part={part}"])
+        assert done.returncode == 0, done.stdout + done.stderr
+        passed += [line for line in done.stdout.splitlines() if line.startswith("PASSED")]
+    assert sorted(passed) == sorted(f"PASSED tests/{name}::test" for name in names)
+
+
+@pytest.mark.parametrize("part", ["0/2", "3/2", "1"])
+def test_part_that_does_not_exist_is_refused(tmp_path, part):
+    done = run_sharded(tmp_path, {"test_a.py": "def test(): pass"}, [f"--part={part}"])
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "from 1/N to N/N" in done.stderr
