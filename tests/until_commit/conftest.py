@@ -22,3 +22,4 @@ def shop(api, forced_engine, valkey, tmp_path):
         yield shop
         shop.run(shop.session.close())
         shop.run(cancel_stuck_close_tasks())
+        shop.join_closed_connections()

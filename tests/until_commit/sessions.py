@@ -33,14 +33,25 @@ class Shop:
         self.engine = sa.create_engine(url, poolclass=sa.NullPool)
         Base.metadata.create_all(self.engine)
         self.api = redbolt if api == "threads" else redbolt.asyncio
+        self._aiosqlite_connections = []
         pool = {} if pooled else {"poolclass": sa.NullPool}
         if api == "threads":
             engine = sa.create_engine(url) if pooled else self.engine
             self.session = self.sync_session = Session(engine, **options)
         else:
             engine = create_async_engine(url.replace("sqlite:", "sqlite+aiosqlite:"), **pool)
+            sa.event.listen(engine.sync_engine, "connect", self._note_connection)
             self.session = AsyncSession(engine, **options)
             self.sync_session = self.session.sync_session
+
+    def _note_connection(self, connection, record):
+        self._aiosqlite_connections.append(connection.driver_connection)
+
+    def join_closed_connections(self):
+        """A cancelled close does not wait for aiosqlite's thread, which fails if the loop is closed first."""
+        for connection in self._aiosqlite_connections:
+            if not connection._running:
+                connection._thread.join()
 
     def run(self, result):
         async def wait():
