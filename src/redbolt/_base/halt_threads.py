@@ -7,32 +7,41 @@ greenlet whenever it waits for a socket that gevent or eventlet has patched.
 
 So after the last ``atexit`` handler, which may still use locks, each such thread is woken, and then blocks
 for ever. A thread that is not in a greenlet may end like any daemon thread, and is not waited for.
+
+A thread that has used greenlet takes one of its mutexes at its very end, after ``join`` has returned. A child
+that is forked at that moment would hang at its exit. So a fork waits for the threads that are ending.
 """
 
 from __future__ import annotations
 
 import atexit
 import operator
+import os
 import sys
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from threading import get_native_id
 from typing import Any, Final
 
 from redbolt._base import process
 from redbolt._base.greenlets import original
 from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
+from redbolt._base.system import register_at_fork
 
 __all__ = ["final_hooks", "run_haltable", "sleep_briefly"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
+_END_TIMEOUT_S: Final = 0.3  # how long after a thread's function has returned a fork still waits for it
 _POLL_INTERVAL_S: Final = 0.0005
 
 _threads: set[_HaltableThread] = set()  # threads that have neither ended nor halted
+_ending: deque[tuple[int, float]] = deque(maxlen=100)  # the latest to end: native id, and deadline
 final_hooks: list[Callable[[], object]] = []  # called at exit, after the last `atexit` handler and the halt
 _is_exiting = False
 _wake_pipe = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
@@ -54,6 +63,7 @@ def run_haltable(target: Callable[[], object]) -> None:
     finally:
         greenlet.settrace(None)
         _threads.discard(thread)
+        _ending.append((get_native_id(), time.monotonic() + _END_TIMEOUT_S))
 
 
 class _HaltableThread:
@@ -147,10 +157,20 @@ class _FinalExitHandler:
                 hook()
 
 
+def _wait_for_ending_threads() -> None:
+    """Only Linux shows when a thread is really gone. Elsewhere, this returns at once."""
+    for native_id, deadline in _ending.copy():
+        while time.monotonic() < deadline and os.path.exists(f"/proc/self/task/{native_id}"):
+            sleep_briefly()
+
+
 def _after_fork() -> None:
     _threads.clear()
+    _ending.clear()
     _wake_pipe.close()
 
 
 atexit.register(_FinalExitHandler())
 process.on_fork(_after_fork)
+# These hooks run in reverse order, so this one follows those that end redbolt's threads.
+register_at_fork(before=_wait_for_ending_threads)

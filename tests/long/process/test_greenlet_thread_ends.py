@@ -1,6 +1,7 @@
 """A thread of the library leaves no reference to its main greenlet, which greenlet may free regardless."""
 
 import json
+import sys
 
 import pytest
 
@@ -25,3 +26,23 @@ def test_exit_handler_does_not_refer_to_the_greenlet_of_a_thread_that_may_end():
     require("gevent")
     with program("greenlet_thread_ends", "inspect_ending_thread") as child:
         assert json.loads(finish(child)) == 0
+
+
+def fork_beside_thread(state):
+    if sys.platform != "linux":
+        pytest.skip("only Linux shows when a thread is gone")
+    require("gevent")
+    with program("greenlet_thread_ends", "fork_beside_thread", state=state) as child:
+        return json.loads(finish(child))
+
+
+def test_fork_waits_for_a_thread_that_may_hold_the_mutex_of_greenlet():
+    assert fork_beside_thread("ending") == {"waited": True, "exists": False}
+
+
+def test_fork_does_not_wait_for_a_working_thread():
+    assert fork_beside_thread("working") == {"waited": False, "exists": True}
+
+
+def test_fork_gives_up_on_a_thread_that_never_finishes_ending():
+    assert fork_beside_thread("stuck")["exists"]

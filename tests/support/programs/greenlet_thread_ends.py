@@ -1,8 +1,10 @@
 """Programs that have imported gevent or eventlet, and in which a real thread of the library ends."""
 
 import gc
+import os
 import sys
 import threading
+import warnings
 import weakref
 from importlib import import_module
 
@@ -69,5 +71,45 @@ def inspect_ending_thread():
     return max(counts) - min(counts)
 
 
+def fork_beside_thread(state):
+    """Return whether a fork has waited, and whether the thread still existed then."""
+    import_module("gevent")
+    has_stopped, may_end, has_waited = threading.Event(), threading.Event(), threading.Event()
+    storage, native_ids = threading.local(), []
+    sleep_briefly = halt_threads.sleep_briefly
+
+    def stop():
+        native_ids.append(threading.get_native_id())
+        has_stopped.set()
+        may_end.wait()
+
+    class SlowToFree:
+        def __del__(self):
+            stop()
+
+    def stop_after_return():
+        storage.value = SlowToFree()
+
+    def note_wait():
+        has_waited.set()
+        if state == "ending":
+            may_end.set()
+        sleep_briefly()
+
+    halt_threads.sleep_briefly = note_wait
+    if state == "ending":
+        halt_threads._END_TIMEOUT_S = 60
+    background.start_helper_thread(stop if state == "working" else stop_after_return, "helper")
+    has_stopped.wait()
+
+    warnings.simplefilter("ignore", DeprecationWarning)  # about a fork with threads
+    if os.fork() == 0:
+        os._exit(0)
+    result = {"waited": has_waited.is_set(), "exists": os.path.exists(f"/proc/self/task/{native_ids[0]}")}
+    os.wait()
+    may_end.set()
+    return result
+
+
 if __name__ == "__main__":
-    main({each.__name__: each for each in (keep_error, inspect_ending_thread)})
+    main({each.__name__: each for each in (keep_error, inspect_ending_thread, fork_beside_thread)})
