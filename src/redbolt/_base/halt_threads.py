@@ -32,16 +32,16 @@ from redbolt._base import process
 from redbolt._base.greenlets import original
 from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
-from redbolt._base.system import register_at_fork
+from redbolt._base.system import CLOCK_ID, clock_gettime_ns, register_at_fork
 
 __all__ = ["final_hooks", "run_haltable", "sleep_briefly"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
-_END_TIMEOUT_S: Final = 0.3  # how long after a thread's function has returned a fork still waits for it
+_END_TIMEOUT_NS: Final = 300_000_000  # a fork waits this long for a thread whose function has returned
 _POLL_INTERVAL_S: Final = 0.0005
 
 _threads: set[_HaltableThread] = set()  # threads that have neither ended nor halted
-_ending: deque[tuple[int, float]] = deque(maxlen=100)  # the latest to end: native id, and deadline
+_ending: deque[tuple[int, int]] = deque(maxlen=100)  # the latest to end: native id, and deadline
 final_hooks: list[Callable[[], object]] = []  # called at exit, after the last `atexit` handler and the halt
 _is_exiting = False
 _wake_pipe = Pipe()  # wakes all eventlet hubs, which have no thread-safe wake-up method
@@ -63,7 +63,8 @@ def run_haltable(target: Callable[[], object]) -> None:
     finally:
         greenlet.settrace(None)
         _threads.discard(thread)
-        _ending.append((get_native_id(), time.monotonic() + _END_TIMEOUT_S))
+        # Not `time.monotonic`: the thread may end while a program's test has mocked that.
+        _ending.append((get_native_id(), clock_gettime_ns(CLOCK_ID) + _END_TIMEOUT_NS))
 
 
 class _HaltableThread:
@@ -159,8 +160,8 @@ class _FinalExitHandler:
 
 def _wait_for_ending_threads() -> None:
     """Only Linux shows when a thread is really gone. Elsewhere, this returns at once."""
-    for native_id, deadline in _ending.copy():
-        while time.monotonic() < deadline and os.path.exists(f"/proc/self/task/{native_id}"):
+    for native_id, deadline_ns in _ending.copy():
+        while clock_gettime_ns(CLOCK_ID) < deadline_ns and os.path.exists(f"/proc/self/task/{native_id}"):
             sleep_briefly()
 
 

@@ -46,3 +46,9 @@ def test_fork_does_not_wait_for_a_working_thread():
 
 def test_fork_gives_up_on_a_thread_that_never_finishes_ending():
     assert fork_beside_thread("stuck")["exists"]
+
+
+def test_ending_thread_does_not_call_a_mocked_clock():
+    require("gevent")
+    with program("greenlet_thread_ends", "end_thread_with_mocked_clock") as child:
+        assert json.loads(finish(child)) == 0

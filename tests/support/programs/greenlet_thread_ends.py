@@ -7,6 +7,7 @@ import threading
 import warnings
 import weakref
 from importlib import import_module
+from unittest.mock import patch
 
 import greenlet
 import redis
@@ -98,7 +99,7 @@ def fork_beside_thread(state):
 
     halt_threads.sleep_briefly = note_wait
     if state == "ending":
-        halt_threads._END_TIMEOUT_S = 60
+        halt_threads._END_TIMEOUT_NS = 60 * 10**9
     background.start_helper_thread(stop if state == "working" else stop_after_return, "helper")
     has_stopped.wait()
 
@@ -111,5 +112,17 @@ def fork_beside_thread(state):
     return result
 
 
+def end_thread_with_mocked_clock():
+    """Return how often the thread has called the mock."""
+    import_module("gevent")
+    thread = background.ForegroundThread(lambda: None, "helper")
+    callers = []
+    with patch("time.monotonic", side_effect=lambda: callers.append(threading.get_ident()) or 0.0):
+        thread.start()
+        thread.join()
+    return sum(caller != threading.get_ident() for caller in callers)
+
+
 if __name__ == "__main__":
-    main({each.__name__: each for each in (keep_error, inspect_ending_thread, fork_beside_thread)})
+    scenarios = keep_error, inspect_ending_thread, fork_beside_thread, end_thread_with_mocked_clock
+    main({each.__name__: each for each in scenarios})
