@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import atexit
 import operator
-import os
 import sys
 import time
 import weakref
@@ -25,6 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from os import F_OK, access  # not `os.path.exists`, which programs' tests often mock
 from threading import get_native_id
 from typing import Any, Final
 
@@ -161,7 +161,7 @@ class _FinalExitHandler:
 def _wait_for_ending_threads() -> None:
     """Only Linux shows when a thread is really gone. Elsewhere, this returns at once."""
     for native_id, deadline_ns in _ending.copy():
-        while clock_gettime_ns(CLOCK_ID) < deadline_ns and os.path.exists(f"/proc/self/task/{native_id}"):
+        while clock_gettime_ns(CLOCK_ID) < deadline_ns and access(f"/proc/self/task/{native_id}", F_OK):
             sleep_briefly()
 
 

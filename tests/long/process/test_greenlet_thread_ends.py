@@ -48,7 +48,8 @@ def test_fork_gives_up_on_a_thread_that_never_finishes_ending():
     assert fork_beside_thread("stuck")["exists"]
 
 
-def test_ending_thread_does_not_call_a_mocked_clock():
+@pytest.mark.parametrize("scenario", ["end_thread_with_mocked_clock", "fork_with_mocked_files"])
+def test_waiting_for_ending_threads_calls_no_mock_of_the_program(scenario):
     require("gevent")
-    with program("greenlet_thread_ends", "end_thread_with_mocked_clock") as child:
+    with program("greenlet_thread_ends", scenario) as child:
         assert json.loads(finish(child)) == 0

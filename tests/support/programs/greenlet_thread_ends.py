@@ -112,6 +112,20 @@ def fork_beside_thread(state):
     return result
 
 
+def fork_with_mocked_files():
+    """Return how often a fork after a thread's end has called the mock."""
+    import_module("gevent")
+    halt_threads._END_TIMEOUT_NS = 60 * 10**9
+    thread = background.ForegroundThread(lambda: None, "helper")
+    thread.start()
+    thread.join()
+    with patch("os.path.exists", return_value=False) as exists:
+        if os.fork() == 0:
+            os._exit(0)
+    os.wait()
+    return exists.call_count
+
+
 def end_thread_with_mocked_clock():
     """Return how often the thread has called the mock."""
     import_module("gevent")
@@ -124,5 +138,4 @@ def end_thread_with_mocked_clock():
 
 
 if __name__ == "__main__":
-    scenarios = keep_error, inspect_ending_thread, fork_beside_thread, end_thread_with_mocked_clock
-    main({each.__name__: each for each in scenarios})
+    main(globals())
