@@ -341,6 +341,7 @@ def test_queued_transactions_with_commands_get_their_own_results(queue: Transact
 
 
 def test_nested_transaction_on_the_same_lock_raises(engine_kind: str, valkey: LocalNode) -> None:
+    threads_before = threading.active_count()
     for lock_type in ("Lock", "ReentrantLock"):
         data = GuardedData("threads", engine_kind, valkey, lock_type)
         lock, same = data.lock(), data.lock()
@@ -366,4 +367,4 @@ def test_nested_transaction_on_the_same_lock_raises(engine_kind: str, valkey: Lo
             pass
         assert raw(valkey, "GET", "key") == lock_type.encode()
         assert data.is_free()
-        assert threading.active_count() < 20
+        assert threading.active_count() < threads_before + 10
