@@ -263,6 +263,7 @@ async def test_probe_does_not_cost_an_earlier_release_its_reply(engine_of) -> No
             ]
         )
         assert [votes.deleted for votes in releases.values()] == [1, 1]
+        engine.close()
 
 
 def test_a_proxy_that_hangs_up_on_one_command_still_gets_the_delete(engine_of) -> None:
