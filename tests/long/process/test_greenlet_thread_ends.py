@@ -1,4 +1,4 @@
-"""A thread of the library leaves no reference to its main greenlet, which greenlet may free regardless."""
+"""An ending thread of the library leaves no reference to its main greenlet, and a fork waits for it."""
 
 import json
 import sys
