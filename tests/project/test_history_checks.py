@@ -17,7 +17,8 @@ from tests.long.history.claims import (
     overlaps,
     unexplained_losses,
 )
-from tests.long.history.mutants import STOCK_MUTANTS
+from tests.long.history.limiter_mutants import LIMITER_MUTANTS
+from tests.long.history.mutants import HISTORY_MUTANTS
 from tests.long.history.stock_calls import DONE, HOT_ARTICLES, LONG_TTL, MARKER_QUANTITY, Call
 from tests.long.history.stock_linearizability import non_linearizable_orders
 from tests.long.history.stock_log import Change, Replay, inconsistent_reads
@@ -284,7 +285,10 @@ def test_marker_item_count_must_match_the_outcome_of_a_sale(outcome, allowed):
     assert list(count_mismatches(calls, shelves[allowed[0]], {HOT_ARTICLES[0]: 1})) != []
 
 
-@pytest.mark.parametrize("name", STOCK_MUTANTS)
-def test_each_stock_mutant_still_applies_to_its_script(name):
+ALL_MUTANTS = {**HISTORY_MUTANTS, **LIMITER_MUTANTS}
+
+
+@pytest.mark.parametrize("name", ALL_MUTANTS)
+def test_each_mutant_still_applies_to_its_script(name):
     """A mutant asserts that the text which it replaces exists."""
-    assert list(STOCK_MUTANTS[name]())
+    assert list(ALL_MUTANTS[name]())
