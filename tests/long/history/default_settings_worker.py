@@ -29,6 +29,31 @@ FENCED_NAMES = ("fence", "reentrant fence")
 LOCK_NAMES = ("busy", "left", "right", *FENCED_NAMES)
 LOCK_CHOICES = [("busy",)] * 4 + [(name,) for name in LOCK_NAMES] + [("left", "right"), ("right", "left")]
 """The lock names that a block may acquire. One name is chosen often enough to cause hand-offs."""
+UNAWARE_SHARE = 0.5
+"""The share of the blocks of that name whose lock does not learn of a loss before the release."""
+
+
+def checks_from_outside(name: str) -> bool:
+    """Choose between ``holder()`` and ``owned()``. A lock that has learned of its loss from ``owned()`` tries
+    no hand-off, so with that alone a hand-off would hardly ever meet a removed key.
+    """
+    return name == "busy" and random.random() < UNAWARE_SHARE
+
+
+def is_holder(lock: Any, holder: redbolt.Holder | None) -> bool:
+    return holder is not None and holder.token == lock.lease.token
+
+
+def is_confirmed(name: str, lock: Any) -> bool:
+    if checks_from_outside(name):
+        return is_holder(lock, lock.holder())
+    return bool(lock.owned())
+
+
+async def is_confirmed_in_task(name: str, lock: Any) -> bool:
+    if checks_from_outside(name):
+        return is_holder(lock, await lock.holder())
+    return bool(await lock.owned())
 
 
 class DefaultWorker:
@@ -61,7 +86,9 @@ class DefaultWorker:
             with suppress(redbolt.LockError), context:
                 start = now_ns()
                 time.sleep(random.uniform(0, MAX_HOLD))
-                self.record(locks, (requested, start, now_ns()), [lock.owned() for lock in locks.values()])
+                end = now_ns()
+                owned = [is_confirmed(name, lock) for name, lock in locks.items()]
+                self.record(locks, (requested, start, end), owned)
 
     async def work_in_task(self) -> None:
         for context, locks, requested in self.iterations(redbolt.asyncio):
@@ -69,9 +96,9 @@ class DefaultWorker:
                 async with context:
                     start = now_ns()
                     await asyncio.sleep(random.uniform(0, MAX_HOLD))
-                    self.record(
-                        locks, (requested, start, now_ns()), [await one.owned() for one in locks.values()]
-                    )
+                    end = now_ns()
+                    owned = [await is_confirmed_in_task(name, lock) for name, lock in locks.items()]
+                    self.record(locks, (requested, start, end), owned)
 
     async def run_tasks(self) -> None:
         await asyncio.gather(*[self.work_in_task() for _ in range(CALLERS)])

@@ -31,6 +31,7 @@ __all__ = ["run_removals_history"]
 
 MIN_EVENT_COUNTS = {"confirmed": 300, "in a MultiLock": 50, "with a fence": 50, "lost": 5, "restarted": 2}
 REMOVALS_PER_SNAPSHOT = 10
+FENCE_COUNTERS = ("redbolt_fence:{fence}", "redisson_lock_token:{reentrant fence}")
 
 
 def _remove(node: LocalNode, name: str) -> list[Removal]:
@@ -68,7 +69,8 @@ def run_removals_history(seconds: float, mutant: str | None) -> HistoryResult:
                 "engine_kind": engine_kind if mutant is None else "pure",
             }  # fmt: skip
             workers.append(start_worker(stack, settings, "default_settings_worker"))
-        eventually(lambda: raw(node, "DBSIZE") > 1, 60, "a worker has begun")
+        # A snapshot without the counters would not set them back, and nor would any later one.
+        eventually(lambda: raw(node, "EXISTS", *FENCE_COUNTERS) == 2, 60, "both fence counters exist")
         until = time.monotonic() + seconds
         while time.monotonic() < until:
             removals += _lose_data(node, rng)
