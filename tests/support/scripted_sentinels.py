@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -52,6 +53,7 @@ class ScriptedSentinel(ScriptedNode):
         self.may_reply = threading.Event()
         self.may_reply.set()
         self.questions: list[str] = []
+        self._askers: list[Peer] = []  # the connection of each question
         self.subscribers: dict[Peer, list[str]] = {}
         self._routes: dict[Peer, ScriptedSentinel] = {}
         self._dropped: set[Peer] = set()
@@ -88,11 +90,12 @@ class ScriptedSentinel(ScriptedNode):
 
         ``hurry`` is called meanwhile, to bring them forward. By default it publishes an event.
         """
-        asked = len(self.questions)
+        asked = len(self._askers)
 
         def has_asked_again() -> bool:
             (hurry or self.announce)()
-            return len(self.questions) >= asked + 4  # one answer takes up to three
+            # One answer takes up to three questions. Those of a concurrent lookup prove nothing.
+            return any(count >= 4 for count in Counter(self._askers[asked:]).values())
 
         eventually(has_asked_again, 10)
 
@@ -108,6 +111,7 @@ class ScriptedSentinel(ScriptedNode):
             data = b"".join(self._subscribe(peer, channel) for channel in arguments)
         elif name == "SENTINEL":
             data = self._describe(*arguments)
+            self._askers.append(peer)
             self.questions.append(arguments[0])
         else:
             data = reply(["pong", ""]) if name == "PING" else OK
