@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
 import socket
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +14,7 @@ import pytest
 from redbolt.local import LocalNodes
 from tests.support.actors import APIS
 from tests.support.clients import SLACK, raw
+from tests.support.preload import preload_list
 from tests.support.processes import needs_preload
 from tests.support.programs import finish, program
 from tests.support.timing_checks import timing_check
@@ -62,27 +60,16 @@ RunScenario = Callable[..., Any]
 
 
 @pytest.fixture(scope="module")
-def resolver(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    compiler = shutil.which("cc") or shutil.which("gcc")
-    if compiler is None:
-        pytest.skip("building the fake DNS resolver needs a C compiler")
-    folder = tmp_path_factory.mktemp("resolver")
-    (folder / "resolver.c").write_text(RESOLVER_SOURCE)
-    library = folder / "resolver.so"
-    subprocess.run(
-        [compiler, "-shared", "-fPIC", "-o", library, folder / "resolver.c", "-ldl"],
-        check=True,
-        capture_output=True,
-    )
-    return library
+def resolver(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return preload_list(RESOLVER_SOURCE, tmp_path_factory.mktemp("resolver"))
 
 
 @pytest.fixture
-def run_scenario(resolver: Path, tmp_path: Path, engine_kind: str) -> RunScenario:
+def run_scenario(resolver: str, tmp_path: Path, engine_kind: str) -> RunScenario:
     """Run a scenario of `tests.support.programs.host_names`."""
     path = str(tmp_path / "ports")
     variables: dict[str, Any] = {
-        "server_variables": {"LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {resolver}"},
+        "server_variables": {"LD_PRELOAD": resolver},
         "environment": {"SEVERAL_PORTS": path},
     }
 

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from tests.support.preload import preload_list
 from tests.support.processes import needs_preload
 
 pytestmark = needs_preload
@@ -29,16 +30,21 @@ SLOW_EXIT_SOURCE = r"""
 
 typedef void *(*Body)(void *);
 typedef struct { Body body; void *argument; } Start;
-static atomic_int is_exiting, held_count;
+static atomic_int is_exiting, held_count, timed_out_count;
 
 static void delay_until_exit(void) {
     while (!is_exiting && gettid() != getpid()) usleep(1000);
 }
 
+int count_timed_out_waits(void) { return timed_out_count; }
+
 int poll(struct pollfd *fds, nfds_t count, int timeout_ms) {
     int (*real)(struct pollfd *, nfds_t, int) = dlsym(RTLD_NEXT, "poll");
     int ready = real(fds, count, timeout_ms);
-    if (ready == 0 && timeout_ms == SIGNAL_CHECK_MS) delay_until_exit();
+    if (ready == 0 && timeout_ms == SIGNAL_CHECK_MS) {
+        timed_out_count++;
+        delay_until_exit();
+    }
     return ready;
 }
 
@@ -46,6 +52,7 @@ ssize_t recv(int fd, void *buffer, size_t size, int flags) {
     ssize_t (*real)(int, void *, size_t, int) = dlsym(RTLD_NEXT, "recv");
     ssize_t received = real(fd, buffer, size, flags);
     if (received < 0 && errno == EAGAIN && !(flags & MSG_DONTWAIT)) {
+        timed_out_count++;
         delay_until_exit();
         errno = EAGAIN;
     }
@@ -83,7 +90,7 @@ with contextlib.suppress(redbolt.NodesUnavailable):
     lock.acquire(blocking=False)
 """
 DAEMON_THREADS = """
-import socket, sys, threading, redbolt
+import ctypes, socket, threading, time, redbolt
 
 server = socket.create_server(("127.0.0.1", 0))
 url = f"redis://127.0.0.1:{server.getsockname()[1]}"
@@ -93,16 +100,15 @@ for number in range(4):
     connection, _ = server.accept()
     connection.recv(1)  # the thread now waits for a reply
     connection.detach()  # stays open until the process ends
+while not ctypes.CDLL(None).count_timed_out_waits():
+    time.sleep(0.001)
 """
 
 
 @pytest.fixture(scope="module")
 def run_with_slow_exit(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("slow_exit")
-    source, library = folder / "slow_exit.c", folder / "slow_exit.so"
-    source.write_text(SLOW_EXIT_SOURCE)
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-    environment = {**os.environ, "LD_PRELOAD": f"{os.environ.get('LD_PRELOAD', '')} {library}"}
+    preload = preload_list(SLOW_EXIT_SOURCE, tmp_path_factory.mktemp("slow_exit"))
+    environment = {**os.environ, "LD_PRELOAD": preload}
 
     def run(program, *arguments):
         command = [sys.executable, "-c", program, *arguments]

@@ -1,0 +1,19 @@
+"""Builds small C libraries that replace functions of libc in a child process."""
+
+import os
+import shutil
+import subprocess
+
+import pytest
+
+
+def preload_list(source, folder):
+    """Compile C code in a folder. Return the value for LD_PRELOAD, which keeps a sanitizer first."""
+    compiler = shutil.which("cc") or shutil.which("gcc")
+    if compiler is None:
+        pytest.skip("building a library to preload needs a C compiler")
+    source_file = folder / "preload.c"
+    library = folder / "preload.so"
+    source_file.write_text(source)
+    subprocess.run([compiler, "-shared", "-fPIC", "-o", library, source_file, "-ldl"], check=True)
+    return f"{os.environ.get('LD_PRELOAD', '')} {library}"
