@@ -34,7 +34,7 @@ from redbolt._base.interpreter import get_frame
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import CLOCK_ID, clock_gettime_ns, register_at_fork
 
-__all__ = ["final_hooks", "run_haltable", "sleep_briefly"]
+__all__ = ["final_hooks", "halt_after", "run_haltable", "sleep_briefly"]
 
 _HALT_TIMEOUT_S: Final = 0.3  # the longest wait for a thread that is busy, or blocked in C code
 _END_TIMEOUT_NS: Final = 300_000_000  # a fork waits this long for a thread whose function has returned
@@ -90,15 +90,17 @@ class _HaltableThread:
     def on_switch(self, event: str, greenlets: tuple[Any, Any]) -> None:
         """The trace callback, which runs in the thread after each greenlet switch."""
         if _is_exiting:
-            self._halt()
+            halt_after(partial(_threads.discard, self))
         if self.wake is None:
             with suppress(OSError):  # out of file descriptors; retry on the next greenlet switch
                 self.wake = _waker(greenlets[1])
 
-    def _halt(self) -> None:
-        held_lock = _held_lock()
-        # Do both steps in one C call: a thread that lost the GIL between them would try to reacquire it.
-        list(map(operator.call, (partial(_threads.discard, self), held_lock.acquire)))
+
+def halt_after(last_call: Callable[[], object]) -> None:
+    """Call a built-in function, and then block this OS thread for ever."""
+    held_lock = _held_lock()
+    # Do both steps in one C call: a thread that lost the GIL between them would try to reacquire it.
+    list(map(operator.call, (last_call, held_lock.acquire)))
 
 
 def _waker(entered: Any) -> Callable[[], object] | None:
