@@ -6,6 +6,8 @@ issue 108987). Lookups start threads from the background, so that can happen at 
 
 from __future__ import annotations
 
+import atexit
+import sys
 from functools import partial
 from threading import get_native_id
 from typing import Final
@@ -16,6 +18,7 @@ from redbolt._base.system import CLOCK_ID, clock_gettime_ns
 
 __all__ = ["begin_start", "end_start"]
 
+_LATE_THREADS_CRASH: Final = sys.version_info < (3, 11, 6) or sys.version_info[:3] == (3, 12, 0)
 _TIMEOUT_NS: Final = 1_000_000_000
 _starting: set[object] = set()  # the threads that may not have run yet
 _exiting_thread: int | None = None  # its native id
@@ -33,12 +36,22 @@ def end_start(thread: object) -> None:
     _starting.discard(thread)
 
 
-def _wait_for_starts() -> None:
-    global _exiting_thread
-    _exiting_thread = get_native_id()
-    deadline_ns = clock_gettime_ns(CLOCK_ID) + _TIMEOUT_NS
-    while _starting and clock_gettime_ns(CLOCK_ID) < deadline_ns:
-        sleep_briefly()
+class _StartBarrier:
+    """Stops all starts from its finalizer, which is the last code before finalization.
+
+    It is registered while `atexit` frees its handlers. The affected versions then free it after all others,
+    whose own finalizers may still use locks.
+    """
+
+    def __call__(self) -> None:
+        pass
+
+    def __del__(self) -> None:
+        global _exiting_thread
+        _exiting_thread = get_native_id()
+        deadline_ns = clock_gettime_ns(CLOCK_ID) + _TIMEOUT_NS
+        while _starting and clock_gettime_ns(CLOCK_ID) < deadline_ns:
+            sleep_briefly()
 
 
 def _after_fork() -> None:
@@ -47,5 +60,6 @@ def _after_fork() -> None:
     _starting.clear()
 
 
-final_hooks.append(_wait_for_starts)
+if _LATE_THREADS_CRASH:
+    final_hooks.append(lambda: atexit.register(_StartBarrier()))
 process.on_fork(_after_fork)

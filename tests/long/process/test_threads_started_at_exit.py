@@ -7,13 +7,16 @@ import sys
 
 import pytest
 
+from redbolt._base.thread_starts import _LATE_THREADS_CRASH
 from tests.support.preload import preload_list
 from tests.support.processes import needs_preload
 
 pytestmark = needs_preload
+only_if_affected = pytest.mark.skipif(not _LATE_THREADS_CRASH, reason="this Python ends a late thread itself")
+starts_threads_at_exit = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="Python 3.12 refuses to")
 
 # Like a busy machine, delays the first run of each Python thread. Reports a thread that runs too late, since
-# that crashes only some versions of Python.
+# that does not crash every time.
 SLOW_START_SOURCE = r"""
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -70,8 +73,8 @@ while not ctypes.CDLL(None).is_a_thread_delayed():
     time.sleep(0.001)
 print("ended")
 """
-# `atexit` frees the object after it has freed redbolt's own handler, and just before finalization.
-START_IN_THE_LAST_MOMENT = """
+# `atexit` frees its handlers in order. One that is registered meanwhile comes last, even after redbolt's.
+START_FROM_A_FINALIZER = """
 import atexit, sys, threading
 from redbolt._base.background import start_helper_thread
 
@@ -81,16 +84,21 @@ def start():
     is_exiting.wait()
     start_helper_thread(has_run.set, "late")
 
-class Last:
+class Handler:
     def __call__(self):
         pass
 
+class Waiting(Handler):
     def __del__(self):
         is_exiting.set()
-        print("has run:", has_run.wait(0.1))
+        print("has run:", has_run.wait(float(sys.argv[2])))
+
+class Postponing(Handler):
+    def __del__(self):
+        atexit.register(Waiting())
 
 threading.Thread(target=start, daemon=True).start()
-atexit.register(Last())
+atexit.register(globals()[sys.argv[1]]())
 """
 SIDE_THREAD_BEFORE_EXIT = """
 import gevent.monkey; gevent.monkey.patch_all()
@@ -99,27 +107,16 @@ from redbolt._base.background import BackgroundThread
 BackgroundThread(lambda: None, "late").start()
 print("ended")
 """
-START_IN_AN_EXIT_HANDLER = """
+THREAD_OF_AN_EXIT_HANDLER = """
 import atexit, threading
-
-def last_handler():
-    is_exiting.set()
-    print("finished:", finished.wait(5))
-
-atexit.register(last_handler)  # before the import, so it runs after redbolt's handlers
-
 from redbolt._base.background import start_helper_thread
 
-is_exiting, finished = threading.Event(), threading.Event()
+def flush():
+    has_run = threading.Event()
+    start_helper_thread(has_run.set, "late")
+    print("has run:", has_run.wait(20))
 
-def start():
-    is_exiting.wait()
-    try:
-        start_helper_thread(finished.set, "late")
-    except RuntimeError:  # Python 3.12 starts no thread at exit
-        finished.set()
-
-threading.Thread(target=start, daemon=True).start()
+atexit.register(threading.Timer(0.1, flush).start)
 """
 
 
@@ -137,6 +134,7 @@ def output_with_slow_starts(tmp_path_factory):
     return run
 
 
+@only_if_affected
 def test_the_exit_waits_for_the_thread_of_a_sentinel_lookup(output_with_slow_starts, engine_kind):
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
@@ -144,14 +142,23 @@ def test_the_exit_waits_for_the_thread_of_a_sentinel_lookup(output_with_slow_sta
         assert output_with_slow_starts(LOOKUP_BEFORE_EXIT, url, engine_kind) == "ended\n"
 
 
+@only_if_affected
 def test_the_exit_waits_for_a_side_thread(output_with_slow_starts):
     pytest.importorskip("gevent")
     assert output_with_slow_starts(SIDE_THREAD_BEFORE_EXIT) == "ended\n"
 
 
+@only_if_affected
+@starts_threads_at_exit
 def test_no_thread_is_started_after_that_wait(output_with_slow_starts):
-    assert output_with_slow_starts(START_IN_THE_LAST_MOMENT) == "has run: False\n"
+    assert output_with_slow_starts(START_FROM_A_FINALIZER, "Postponing", "0.1") == "has run: False\n"
 
 
-def test_threads_are_still_started_during_the_last_exit_handler(output_with_slow_starts):
-    assert output_with_slow_starts(START_IN_AN_EXIT_HANDLER) == "finished: True\n"
+@starts_threads_at_exit
+def test_threads_are_started_while_atexit_frees_the_program_s_handlers(output_with_slow_starts):
+    assert output_with_slow_starts(START_FROM_A_FINALIZER, "Waiting", "20") == "has run: True\n"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="only Python 3.15 waits for such a thread")
+def test_a_thread_of_an_exit_handler_can_start_threads(output_with_slow_starts):
+    assert output_with_slow_starts(THREAD_OF_AN_EXIT_HANDLER) == "has run: True\n"
