@@ -6,8 +6,8 @@ issue 108987). Lookups start threads from the background, so that can happen at 
 
 from __future__ import annotations
 
-import atexit
 import sys
+from atexit import register  # bound now, since a program may replace it
 from functools import partial
 from threading import get_native_id
 from typing import Final
@@ -61,5 +61,5 @@ def _after_fork() -> None:
 
 
 if _LATE_THREADS_CRASH:
-    final_hooks.append(lambda: atexit.register(_StartBarrier()))
+    final_hooks.append(lambda: register(_StartBarrier()))
 process.on_fork(_after_fork)

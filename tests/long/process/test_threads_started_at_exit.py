@@ -159,6 +159,10 @@ def test_threads_are_started_while_atexit_frees_the_program_s_handlers(output_wi
     assert output_with_slow_starts(START_FROM_A_FINALIZER, "Waiting", "20") == "has run: True\n"
 
 
+def test_a_replaced_atexit_register_is_not_called_at_exit(output_with_slow_starts):
+    assert output_with_slow_starts("import atexit, redbolt; atexit.register = print") == ""
+
+
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="only Python 3.15 waits for such a thread")
 def test_a_thread_of_an_exit_handler_can_start_threads(output_with_slow_starts):
     assert output_with_slow_starts(THREAD_OF_AN_EXIT_HANDLER) == "has run: True\n"
