@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 
 import pytest
 
@@ -17,3 +18,19 @@ def preload_list(source, folder):
     source_file.write_text(source)
     subprocess.run([compiler, "-shared", "-fPIC", "-o", library, source_file, "-ldl"], check=True)
     return f"{os.environ.get('LD_PRELOAD', '')} {library}"
+
+
+def program_runner(source, folder):
+    """Return a function that runs Python code with the C code preloaded, and returns its standard output.
+
+    It checks that the process succeeds, and writes nothing to standard error.
+    """
+    environment = {**os.environ, "LD_PRELOAD": preload_list(source, folder)}
+
+    def run(program, *arguments):
+        command = [sys.executable, "-c", program, *arguments]
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        assert (done.returncode, done.stderr) == (0, ""), done
+        return done.stdout
+
+    return run

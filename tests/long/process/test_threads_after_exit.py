@@ -1,13 +1,10 @@
 """Native code that still runs after the interpreter has ended does not crash the process."""
 
-import os
 import socket
-import subprocess
-import sys
 
 import pytest
 
-from tests.support.preload import preload_list
+from tests.support.preload import program_runner
 from tests.support.processes import needs_preload
 
 pytestmark = needs_preload
@@ -107,26 +104,16 @@ while not ctypes.CDLL(None).count_timed_out_waits():
 
 @pytest.fixture(scope="module")
 def run_with_slow_exit(tmp_path_factory):
-    preload = preload_list(SLOW_EXIT_SOURCE, tmp_path_factory.mktemp("slow_exit"))
-    environment = {**os.environ, "LD_PRELOAD": preload}
-
-    def run(program, *arguments):
-        command = [sys.executable, "-c", program, *arguments]
-        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
-
-    return run
+    return program_runner(SLOW_EXIT_SOURCE, tmp_path_factory.mktemp("slow_exit"))
 
 
 def test_a_sentinel_lookup_can_begin_after_the_interpreter_has_ended(run_with_slow_exit):
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
-        done = run_with_slow_exit(SENTINEL_LOOKUP, str(reserved.getsockname()[1]))
+        output = run_with_slow_exit(SENTINEL_LOOKUP, str(reserved.getsockname()[1]))
 
-    assert done.returncode == 0, done.stderr
-    assert done.stdout == "a resolver thread began late\n"
+    assert output == "a resolver thread began late\n"
 
 
 def test_daemon_threads_can_wait_for_replies_after_the_interpreter_has_ended(run_with_slow_exit):
-    done = run_with_slow_exit(DAEMON_THREADS)
-
-    assert done.returncode == 0, done.stderr
+    assert run_with_slow_exit(DAEMON_THREADS) == ""

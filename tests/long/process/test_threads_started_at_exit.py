@@ -1,19 +1,21 @@
 """A thread that is being started when the program ends does not first run during finalization."""
 
-import os
 import socket
-import subprocess
 import sys
 
 import pytest
 
-from redbolt._base.thread_starts import _LATE_THREADS_CRASH
-from tests.support.preload import preload_list
+from tests.support.preload import program_runner
 from tests.support.processes import needs_preload
 
 pytestmark = needs_preload
-only_if_affected = pytest.mark.skipif(not _LATE_THREADS_CRASH, reason="this Python ends a late thread itself")
-starts_threads_at_exit = pytest.mark.skipif(sys.version_info[:2] == (3, 12), reason="Python 3.12 refuses to")
+only_if_affected = pytest.mark.skipif(
+    sys.version_info >= (3, 11, 6) and sys.version_info[:3] != (3, 12, 0),
+    reason="this Python ends a late thread itself",
+)
+starts_threads_at_exit = pytest.mark.skipif(
+    sys.version_info[:2] == (3, 12), reason="Python 3.12 starts no thread at exit"
+)
 
 # Like a busy machine, delays the first run of each Python thread. Reports a thread that runs too late, since
 # that does not crash every time.
@@ -122,16 +124,7 @@ atexit.register(threading.Timer(0.1, flush).start)
 
 @pytest.fixture(scope="module")
 def output_with_slow_starts(tmp_path_factory):
-    preload = preload_list(SLOW_START_SOURCE, tmp_path_factory.mktemp("slow_start"))
-    environment = {**os.environ, "LD_PRELOAD": preload}
-
-    def run(program, *arguments):
-        command = [sys.executable, "-c", program, *arguments]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
-        assert (done.returncode, done.stderr) == (0, "")
-        return done.stdout
-
-    return run
+    return program_runner(SLOW_START_SOURCE, tmp_path_factory.mktemp("slow_start"))
 
 
 @only_if_affected
