@@ -1,0 +1,77 @@
+"""A process without recent answers waits for most sentinels, since the fastest one may be outdated."""
+
+import os
+
+import pytest
+
+import redbolt
+from tests.support.requests import InBackground
+from tests.support.scripted_sentinels import scripted_service  # noqa: F401
+
+
+@pytest.fixture
+def endless_wait(monkeypatch):
+    """Let the wait for a majority outlast the test, however slow the machine is."""
+    monkeypatch.setattr("redbolt._clients.sentinel._MAJORITY_WAIT", 600)
+
+
+def fail_over_unseen_by_the_fastest(service):
+    """Two sentinels name the new primary, where the lock is taken. They answer after the third."""
+    for sentinel in service.sentinels[1:]:
+        sentinel.name_primary(service.new, 2)
+        sentinel.delay = 0.05
+
+
+@pytest.mark.usefixtures("endless_wait")
+def test_new_process_gets_no_lock_from_the_old_primary(service):
+    fail_over_unseen_by_the_fastest(service)
+    assert not service.lock().acquire(blocking=False)
+
+
+@pytest.mark.usefixtures("endless_wait")
+def test_process_that_has_missed_a_failover_gets_no_lock_from_the_old_primary(service, clock):
+    lock = service.lock_on_old()
+    redbolt.close()
+    clock(60)
+    fail_over_unseen_by_the_fastest(service)
+    assert not lock.acquire(blocking=False)
+
+
+@pytest.mark.usefixtures("endless_wait")
+def test_child_gets_no_lock_from_the_old_primary(service, engine_kind, clock):
+    lock = redbolt.Lock(service.url(), "name", engine=engine_kind, node_timeout=30)
+    assert not lock.locked()
+    redbolt.close()  # or the parent would hear of the failover for the child
+    clock(1)
+    fail_over_unseen_by_the_fastest(service)
+
+    if (pid := os.fork()) == 0:
+        code = 2
+        try:
+            code = int(lock.acquire(blocking=False))
+        finally:
+            os._exit(code)
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
+
+
+@pytest.mark.usefixtures("endless_wait")
+@pytest.mark.parametrize("trouble", ["one is silent", "two fail"])
+def test_first_lookup_ends_with_a_majority_or_with_the_last_reply(service, trouble):
+    if trouble == "one is silent":
+        service.sentinels[0].may_reply.clear()
+    else:
+        for sentinel in service.sentinels[:2]:
+            sentinel.errors = {"MASTERS": "ERR try again"}
+    assert InBackground(service.lock(timeout=600).locked).result() is False
+
+
+def test_first_lookup_gives_up_on_a_silent_majority_and_later_ones_do_not_wait(service, clock, request):
+    for sentinel in service.sentinels[:2]:
+        sentinel.may_reply.clear()
+    assert InBackground(service.lock(timeout=600).locked).result() is False
+
+    request.getfixturevalue("endless_wait")
+    clock(0.6)  # so that a new connection needs a lookup
+    asked = service.sentinels[2].questions.count("MASTERS")
+    assert InBackground(service.lock(timeout=600, database=1).locked).result() is False
+    assert service.sentinels[2].questions.count("MASTERS") > asked
