@@ -1,10 +1,13 @@
 """A process without recent answers waits for most sentinels, since the fastest one may be outdated."""
 
 import os
+from functools import partial
 
 import pytest
+import redis
 
 import redbolt
+import redbolt.compat.redis_py
 from tests.support.requests import InBackground
 from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 
@@ -13,6 +16,12 @@ from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 def endless_wait(monkeypatch):
     """Let the wait for a majority outlast the test, however slow the machine is."""
     monkeypatch.setattr("redbolt._clients.sentinel._MAJORITY_WAIT", 600)
+
+
+@pytest.fixture
+def patient_lock(service, make):
+    """Creates a lock whose timeouts and lease do not limit that wait."""
+    return lambda **url_options: make(service.url(timeout=600, **url_options), node_timeout=600, timeout=600)
 
 
 def fail_over_unseen_by_the_fastest(service):
@@ -56,22 +65,56 @@ def test_child_gets_no_lock_from_the_old_primary(service, engine_kind, clock):
 
 @pytest.mark.usefixtures("endless_wait")
 @pytest.mark.parametrize("trouble", ["one is silent", "two fail"])
-def test_first_lookup_ends_with_a_majority_or_with_the_last_reply(service, trouble):
+def test_first_lookup_ends_with_a_majority_or_with_the_last_reply(service, patient_lock, trouble):
     if trouble == "one is silent":
         service.sentinels[0].may_reply.clear()
     else:
         for sentinel in service.sentinels[:2]:
             sentinel.errors = {"MASTERS": "ERR try again"}
-    assert InBackground(service.lock(timeout=600).locked).result() is False
+    assert InBackground(patient_lock().locked).result() is False
 
 
-def test_first_lookup_gives_up_on_a_silent_majority_and_later_ones_do_not_wait(service, clock, request):
+def test_first_lookup_gives_up_on_a_silent_majority_and_later_ones_do_not_wait(
+    service, patient_lock, clock, request
+):
     for sentinel in service.sentinels[:2]:
         sentinel.may_reply.clear()
-    assert InBackground(service.lock(timeout=600).locked).result() is False
+    assert InBackground(patient_lock().locked).result() is False
 
     request.getfixturevalue("endless_wait")
     clock(0.6)  # so that a new connection needs a lookup
     asked = service.sentinels[2].questions.count("MASTERS")
-    assert InBackground(service.lock(timeout=600, database=1).locked).result() is False
+    assert InBackground(patient_lock(database=1).locked).result() is False
     assert service.sentinels[2].questions.count("MASTERS") > asked
+
+
+def use_compat_lock(service, **client_options):
+    addresses = [(each.host, each.port) for each in service.sentinels]
+    sentinels = redis.Sentinel(addresses, sentinel_kwargs={"socket_timeout": 600})
+    client = sentinels.master_for(service.name, **client_options)
+    return redbolt.compat.redis_py.Lock(client, "name", timeout=600).acquire(blocking=False)
+
+
+def use_lock(service, **options):
+    return redbolt.Lock(service.url(), "name", **options).acquire(blocking=False)
+
+
+def use_locker(service):
+    return redbolt.Locker(service.url(), node_timeout=2).acquire("name", 600, blocking_timeout=0)
+
+
+CALLS_WITH_A_LIMIT = {
+    "node_timeout": partial(use_lock, timeout=600, node_timeout=2),
+    "lease": partial(use_lock, timeout=2, node_timeout=600),
+    "Locker": use_locker,
+    "socket_timeout": partial(use_compat_lock, socket_timeout=2, socket_connect_timeout=600),
+    "socket_connect_timeout": partial(use_compat_lock, socket_timeout=600, socket_connect_timeout=2),
+}
+
+
+@pytest.mark.usefixtures("endless_wait", "forced_engine")
+@pytest.mark.parametrize("limit", CALLS_WITH_A_LIMIT)
+def test_wait_for_a_silent_majority_leaves_the_call_enough_time(service, limit):
+    for sentinel in service.sentinels[:2]:
+        sentinel.may_reply.clear()
+    assert InBackground(partial(CALLS_WITH_A_LIMIT[limit], service)).result()
