@@ -2,12 +2,16 @@
 
 import os
 from functools import partial
+from queue import Empty
+from unittest.mock import Mock
 
 import pytest
 import redis
 
 import redbolt
 import redbolt.compat.redis_py
+from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._clients.sentinel_state import Answer, PrimaryState
 from tests.support.requests import InBackground
 from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 
@@ -118,3 +122,25 @@ def test_wait_for_a_silent_majority_leaves_the_call_enough_time(service, limit):
     for sentinel in service.sentinels[:2]:
         sentinel.may_reply.clear()
     assert InBackground(partial(CALLS_WITH_A_LIMIT[limit], service)).result()
+
+
+@pytest.mark.parametrize(("gaps_before", "gaps_after"), [(0, 7), (4, 3), (20, 1)])
+def test_time_until_the_first_answer_counts_towards_the_timeout(monkeypatch, gaps_before, gaps_after):
+    """A quarter of this timeout has room for seven gaps of 20 ms."""
+    primary = SentinelPrimary("shop", (("127.0.0.1", 1), ("127.0.0.1", 2)))
+    state = PrimaryState(primary.label)
+    state.note_timeout(0.6)
+    state.report(Answer(1, ("127.0.0.1", 3)), has_contact=True, position=0, asked_ns=1)
+    results = Mock(get=Mock(side_effect=[*[Empty] * gaps_before, None, *[Empty] * 20]))
+    monkeypatch.setattr("redbolt._clients.sentinel.helper_queue", lambda: results)
+    monkeypatch.setattr("redbolt._clients.sentinel.start_helper_thread", Mock())  # so nobody is asked
+
+    assert primary._ask_all(state, cutoff_ns=0) == []
+    assert results.get.call_count == gaps_before + 1 + gaps_after
+
+
+def test_creating_a_lock_needs_no_mutex_that_a_signal_handler_may_find_taken(service):
+    first = redbolt.Lock(service.url(), "name")
+    with redbolt.Node.from_url(service.url()).discovery.state._mutex:
+        assert InBackground(lambda: redbolt.Locker(service.url(), node_timeout=2)).result()
+    assert not first.locked()
