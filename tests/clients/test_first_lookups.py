@@ -124,12 +124,15 @@ def test_wait_for_a_silent_majority_leaves_the_call_enough_time(service, limit):
     assert InBackground(partial(CALLS_WITH_A_LIMIT[limit], service)).result()
 
 
-@pytest.mark.parametrize(("gaps_before", "gaps_after"), [(0, 7), (4, 3), (20, 1)])
-def test_time_until_the_first_answer_counts_towards_the_timeout(monkeypatch, gaps_before, gaps_after):
-    """A quarter of this timeout has room for seven gaps of 20 ms."""
+@pytest.mark.parametrize(
+    ("timeout", "gaps_before", "gaps_after"),
+    [(3, 0, 12), (3, 20, 12), (0.6, 0, 7), (0.6, 4, 3), (0.6, 20, 1), (0.15, 0, 1)],
+)
+def test_wait_ends_after_250_ms_or_a_quarter_of_the_timeout(monkeypatch, timeout, gaps_before, gaps_after):
+    """Counts the gaps of 20 ms before and after the only answer. The default timeout is 3 seconds."""
     primary = SentinelPrimary("shop", (("127.0.0.1", 1), ("127.0.0.1", 2)))
     state = PrimaryState(primary.label)
-    state.note_timeout(0.6)
+    state.note_timeout(timeout)
     state.report(Answer(1, ("127.0.0.1", 3)), has_contact=True, position=0, asked_ns=1)
     results = Mock(get=Mock(side_effect=[*[Empty] * gaps_before, None, *[Empty] * 20]))
     monkeypatch.setattr("redbolt._clients.sentinel.helper_queue", lambda: results)
