@@ -71,6 +71,8 @@ EXTRA_CASES = parse_cases(
     "full_pooler-postgresql-SqlLock-holds-nonblocking-busy-native-threads",
     "cluster_failover_silent-cluster-Lock-holds-blocking-busy-native-threads",
     "cluster_failover_silent-cluster-Lock-holds-blocking-busy-pure-threads",
+    "cluster_failover_silent-cluster-Installed-burst-nonblocking-idle-pure-threads",
+    "cluster_failover_silent-cluster-InstalledWithToken-burst-nonblocking-idle-native-threads",
     "cluster_failover-cluster-Lock-releases-nonblocking-idle-native-threads",
 )
 """Cases for bugs that need a combination of more than two values."""
