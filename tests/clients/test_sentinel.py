@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -334,6 +335,26 @@ def test_lease_is_lost_if_min_replicas_to_write_rejects_its_renewals(
         raw(primary, "CONFIG", "SET", "min-replicas-to-write", 0)
     with pytest.raises(LockLost, match="no quorum of nodes answered a renewal in time"):
         lock.release()
+
+
+@pytest.mark.slow
+def test_min_replicas_to_write_ends_a_short_lease_before_it_expires_on_the_promoted_replica(
+    engine_kind: str,
+) -> None:
+    """Without that setting, the old primary accepts renewals until the sentinels announce the new one."""
+    with LocalSentinels(replicas=1) as group:
+        replica = synced_replica(group)
+        lock = Lock(group.url, "name", 0.6, renew=True, replicas=1, engine=engine_kind)
+        assert lock.acquire(blocking_timeout=10 * SLACK)
+        raw(group.primary, "CONFIG", "SET", "min-replicas-to-write", 1)
+        group.fail_over()
+        eventually(lambda: raw(replica, "INFO", "replication")["role"] == "master", 20)
+        eventually(lambda: not raw(replica, "EXISTS", "name") or group.primary is replica, 20)
+        # Only a failover that is announced at once lets a renewal reach the new primary in time.
+        assert raw(replica, "EXISTS", "name") or not lock.held
+        with suppress(redbolt.LockError):
+            lock.release()
+        redbolt.close()
 
 
 def test_each_waiter_of_a_lock_with_replicas_gets_its_own_replicated_token(

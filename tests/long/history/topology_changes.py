@@ -1,6 +1,8 @@
 """Locks during topology changes: the slots of a cluster move, or a replica becomes the primary.
 
 No claims may overlap either way. Behind sentinels this holds because the replica has confirmed each lock.
+Renewals are not confirmed, and these leases are too short to outlast `SENTINEL FAILOVER`. So a planned
+failover follows the recipe in docs/failovers.md, "Replication lag". A crash meets the default settings.
 """
 
 from __future__ import annotations
@@ -61,11 +63,13 @@ def fail_over(group: LocalSentinels, event_counts: Counter[str], rng: random.Ran
     if killed:
         old_primary.kill()
     else:
+        raw(old_primary, "CONFIG", "SET", "min-replicas-to-write", 1)
         group.fail_over()
     eventually(lambda: group.primary is not old_primary, 60)
     if killed:
         old_primary.start()
     raw(old_primary, "REPLICAOF", replica.host, replica.port)
+    raw(old_primary, "CONFIG", "SET", "min-replicas-to-write", 0)
     # A sentinel that lags behind would revert the next failover.
     eventually(lambda: is_settled(group), 60, "the sentinels agree")
     event_counts["primary killed" if killed else "primary replaced"] += 1
