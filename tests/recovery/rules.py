@@ -5,8 +5,9 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tests.recovery.calls import Installed, Once
+from tests.recovery.calls import SOCKET_TIMEOUT, Installed, Once
 from tests.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
+from tests.recovery.faults import SilentClusterFailover
 from tests.support.timing_checks import TimingFailure
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
@@ -62,6 +63,8 @@ def deadlines_are_kept(run):
             deadline = began + limit
             if issubclass(run.call, Installed):  # the client tries again while the fault lasts
                 deadline = max(deadline, run.fault_ended + limit - use.wait) + CLIENT_BACKOFF
+                if isinstance(run.fault, SilentClusterFailover):
+                    deadline += SOCKET_TIMEOUT  # the client must time out itself to update its slot map
             if ended > deadline + run.slack:
                 yield f"a call took {ended - began:.2f} s instead of {limit} s: {describe(run, use)}"
 
