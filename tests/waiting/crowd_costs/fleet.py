@@ -33,31 +33,51 @@ class Cost(NamedTuple):
 
     Attributes:
         seconds: the time from one acquire of the fleet to the next.
+        racers: the processes that have waited for longer than the row's ``races_after``.
     """
 
     requests: float
     connections: float
     seconds: float
+    racers: float
+
+
+def _shared_numbers(count):
+    return memoryview(mmap.mmap(-1, 8 * count)).cast("q")
 
 
 class Progress:
     """Counts the calls that each caller has begun and ended, in memory that the processes share."""
 
-    def __init__(self, callers):
-        self._begun = memoryview(mmap.mmap(-1, 8 * callers)).cast("q")
-        self._ended = memoryview(mmap.mmap(-1, 8 * callers)).cast("q")
+    def __init__(self, row):
+        self._row = row
+        self._begun = _shared_numbers(MANY * row.callers)
+        self._ended = _shared_numbers(MANY * row.callers)
+        self._racers = _shared_numbers(MANY * row.callers)
+        self._waiting_since_ns = _shared_numbers(MANY)  # for each process; 0 until it starts
 
     def note_wait(self, index):
+        if not self._begun[index]:
+            self._restart_wait(index)
         self._begun[index] += 1
 
     def note_acquire(self, index):
+        self._restart_wait(index)
+        cutoff_ns = time.monotonic_ns() - self._row.bound.races_after * 10**9
+        self._racers[index] += sum(0 < since_ns < cutoff_ns for since_ns in self._waiting_since_ns)
         self._ended[index] += 1
+
+    def racers(self):
+        return sum(self._racers)
 
     def acquires(self):
         return sum(self._ended)
 
     def started_callers(self):
         return sum(count > 0 for count in self._begun)
+
+    def _restart_wait(self, index):
+        self._waiting_since_ns[index // self._row.callers] = time.monotonic_ns()
 
 
 class Fleet:
@@ -67,7 +87,7 @@ class Fleet:
         self._row = row
         self._caller_class = caller_class
         self._urls = urls
-        self._progress = Progress(MANY * row.callers)
+        self._progress = Progress(row)
         self._servers = [redis.Redis.from_url(url) for url in urls]
         self._pids = []
 
@@ -87,17 +107,20 @@ class Fleet:
         # The acquires and the time enclose the servers' counts, so a stall of this process adds no cost.
         started = time.monotonic()
         acquires_before = self._progress.acquires()
+        racers_before = self._progress.racers()
         before = self._stats()
         self._wait_for_rounds()
         after = self._stats()
         acquires = self._progress.acquires() - acquires_before
+        racers = self._progress.racers() - racers_before
         seconds = time.monotonic() - started
 
         def per_acquire(field):
             return max(new[field] - old[field] for old, new in zip(before, after, strict=True)) / acquires
 
         requests = per_acquire("total_reads_processed")
-        return Cost(requests, per_acquire("total_connections_received"), seconds / acquires)
+        connections = per_acquire("total_connections_received")
+        return Cost(requests, connections, seconds / acquires, racers / acquires)
 
     def kill(self):
         for pid in self._pids:

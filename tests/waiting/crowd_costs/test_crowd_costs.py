@@ -75,10 +75,7 @@ def allowed_for_each_process(row, seconds):
 
     The allowance grows with that time, so a slow machine cannot fail the test.
     """
-    bound = row.bound
-    round_seconds = MANY * seconds
-    racing_share = max(0, 1 - bound.races_after / round_seconds)
-    return bound.per_acquire + bound.per_second * row.callers * seconds + RACE_REQUESTS * racing_share
+    return row.bound.per_acquire + row.bound.per_second * row.callers * seconds
 
 
 @pytest.mark.slow
@@ -95,6 +92,7 @@ def test_cost_of_an_acquire_grows_with_the_crowd_only_within_its_bound(valkeys, 
     few, many = run_fleet(name, api, urls)
 
     limit = few.requests + (MANY - FEW) * allowed_for_each_process(row, many.seconds)
+    limit += RACE_REQUESTS * many.racers
     assert many.requests <= limit, row.bound.reason
     assert max(few.connections, many.connections) <= row.bound.connections
 
