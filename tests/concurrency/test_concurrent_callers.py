@@ -1,6 +1,7 @@
 """Threads, asyncio, gevent and eventlet on each backend, with and without TLS."""
 
 import json
+import os
 from collections import Counter
 from contextlib import ExitStack
 from typing import NamedTuple
@@ -104,6 +105,7 @@ def callers_before(events, action, first):
 def test_concurrent_callers_take_turns_and_all_finish(
     address, lock_type, library, engine, tmp_path_factory, monkeypatch
 ):
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)  # redis-py parses the system's CAs for each connection
     monkeypatch.delenv("REDBOLT_ENGINE", raising=False)
     if engine:
         monkeypatch.setenv("REDBOLT_ENGINE", engine)
