@@ -541,8 +541,8 @@ def test_thousand_waiting_threads_share_a_few_connections(
             line = process.stdout.readline()
             assert line, process.communicate()[1]
             descriptors, threads, any_granted, done = json.loads(line)
-            assert clients() - before <= 20
             assert descriptors <= 20
+            assert clients() - before <= 20, raw(valkey, "CLIENT", "LIST")
             assert threads <= 900 + 5
             assert (any_granted, done) == (False, 0)
             other_client.ask(*(["DEL", f"name {number}"] for number in range(names)))
