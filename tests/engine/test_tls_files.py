@@ -127,6 +127,16 @@ def test_tls_setting_that_python_refuses_with_a_type_error_is_a_setup_fault(cert
     assert not tls_settings_fault(usable(certificate), TypeError())
 
 
+def test_tls_fault_names_a_missing_key_log_but_never_a_key_passed_as_a_path(certificate, monkeypatch):
+    options = usable(certificate) | {"ssl_keyfile": Path(certificate.key).read_text()}
+    fault = tls_settings_fault(options, ssl.SSLError())
+    assert "ssl_keyfile" in fault
+    assert "PRIVATE KEY" not in fault
+
+    monkeypatch.setenv("SSLKEYLOGFILE", "/missing/keys.log")
+    assert "/missing/keys.log" in tls_settings_fault(usable(certificate), ssl.SSLError())
+
+
 @pytest.mark.parametrize("login", ["", "ann:sesame@"])
 def test_rejected_client_certificate_is_a_setup_error_after_the_server_has_hung_up(
     engine_kind, server, certificate, tmp_path, monkeypatch, login

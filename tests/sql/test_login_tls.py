@@ -1,6 +1,7 @@
 """Every TLS setting is honoured. The servers require TLS, so a successful login proves that it is used."""
 
 import ssl
+from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
@@ -217,3 +218,13 @@ def test_unusable_tls_file_is_a_setup_error(server, driver, tmp_path):
         for path in (tmp_path / "empty", tmp_path / "missing", tmp_path, server.foreign.key):
             with pytest.raises(SetupError):
                 Lock(url + urlencode(options | {name: path}), "name").acquire(blocking=False)
+
+
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_error_does_not_show_a_key_that_is_given_in_place_of_its_path(server, driver):
+    options = {"ssl_cert": server.client.path, "ssl_key": Path(server.client.key).read_text()}
+    url = f"{server.url_of('known:secret')}?{urlencode(options)}"
+    with pytest.raises(SetupError, match="TLS file") as caught:
+        Lock(url, "name").acquire(blocking=False)
+    assert "PRIVATE KEY" not in str(caught.value)

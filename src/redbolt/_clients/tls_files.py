@@ -8,7 +8,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["tls_settings_fault", "without_passphrase_prompt"]
+__all__ = ["load_client_certificate", "tls_settings_fault", "without_passphrase_prompt"]
 
 _CA_OPTIONS = {"ssl_ca_certs": "cafile", "ssl_ca_path": "capath", "ssl_ca_data": "cadata"}
 _FILE_ERRNOS = errno.ENOENT, errno.EACCES, errno.EISDIR, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG
@@ -19,6 +19,15 @@ def without_passphrase_prompt(options: dict[str, Any]) -> dict[str, Any]:
     if options.get("ssl_certfile") and options.get("ssl_password") is None:
         return {**options, "ssl_password": ""}
     return options
+
+
+def load_client_certificate(context: ssl.SSLContext, path: str, key_path: str | None, password: str) -> None:
+    """Call ``load_cert_chain``, but name no file in an error: a key may be given in place of its path."""
+    try:
+        context.load_cert_chain(path, key_path, password)
+    except OSError as error:
+        del error.filename  # set from Python 3.15 on
+        raise
 
 
 def tls_settings_fault(options: Mapping[str, Any], error: BaseException) -> str:
@@ -44,7 +53,7 @@ def tls_settings_fault(options: Mapping[str, Any], error: BaseException) -> str:
         certificate = options.get("ssl_certfile") or ""
         key = options.get("ssl_keyfile")
         if certificate or key:
-            context.load_cert_chain(certificate, key, options.get("ssl_password") or "")
+            load_client_certificate(context, certificate, key, options.get("ssl_password") or "")
     except Exception as load_error:
         if _is_load_error(load_error):
             # Other errors may come from the application's password function, and contain a secret.

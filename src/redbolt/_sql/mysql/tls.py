@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from redbolt._clients.tls_files import load_client_certificate
 from redbolt.errors import SetupError
 
 __all__ = ["TlsRequirements", "read_tls", "unverified_context"]
@@ -76,7 +77,8 @@ class TlsRequirements(NamedTuple):
             _load_ca_certificates(context, string_options)
 
         if "ssl_cert" in string_options:  # without a password, OpenSSL would ask for one on the terminal
-            context.load_cert_chain(
+            load_client_certificate(
+                context,
                 string_options["ssl_cert"],
                 string_options.get("ssl_key"),
                 string_options.get("ssl_key_password", ""),
