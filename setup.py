@@ -28,11 +28,11 @@ HIREDIS_PARTS = ["alloc", "async", "hiredis", "net", "read", "sds", "sockcompat"
 PIP_DOWNLOAD = "pip download --quiet --no-input --disable-pip-version-check --require-hashes --no-deps"
 PIP_DOWNLOAD += " --no-binary :all: --no-build-isolation"
 
-CFLAGS = ["-std=gnu11", "-D_GNU_SOURCE", "-fvisibility=hidden", "-pthread"]
+CFLAGS = ["-std=gnu2x", "-D_GNU_SOURCE", "-fvisibility=hidden", "-pthread"]  # C23, also for older compilers
 if sys.platform == "darwin":
     # macOS has no OpenSSL headers. Homebrew's are searched last, so that the user's CPPFLAGS take precedence.
     CFLAGS += [f"-idirafter{prefix}/opt/openssl@3/include" for prefix in ("/opt/homebrew", "/usr/local")]
-OPTIMIZE = ["-O3", "-g0"]
+OPTIMIZE = ["-O3", "-g0"]  # the linker's -S, below, also drops libgcc's debug information
 if sys.platform == "linux":
     OPTIMIZE += ["-fno-plt"]  # saves a jump in each call of the C API
 SANITIZE = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined"]
@@ -75,7 +75,7 @@ def core_extension() -> Extension:
         include_dirs=["_core"],
         depends=[path for end in ("pyx", "pxi", "pxd", "h") for path in sorted(glob(f"_core/*.{end}"))],
         extra_compile_args=CFLAGS + (SANITIZE if switch("SANITIZE") else OPTIMIZE),
-        extra_link_args=["-pthread", "-ldl"] + (SANITIZE if switch("SANITIZE") else []),
+        extra_link_args=["-pthread", "-ldl"] + (SANITIZE if switch("SANITIZE") else ["-Wl,-S"]),
         optional=not switch("REQUIRE_CORE"),
     )
     if switch("SYSTEM_HIREDIS"):

@@ -43,7 +43,7 @@ __all__ = [
 
 SOURCE = Path(__file__).with_name("baseline.c")
 BUILD_DIR = SOURCE.parents[2] / "build" / "bench"
-FLAGS = ("-std=c11", "-D_GNU_SOURCE", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC")
+FLAGS = ("-std=c2x", "-D_GNU_SOURCE", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC")
 TOKEN = b"0" * 32
 MAX_CYCLES_PER_SECOND = 200_000
 """An upper bound on the cycle rate of one connection, used to size the buffer of durations."""
