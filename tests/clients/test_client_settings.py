@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import glide
 import pytest
 import redis
 import redis.asyncio.connection
@@ -23,7 +24,6 @@ from redbolt.compat.redis_py import Lock as RedisPyLock
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.node import as_node
 from tests.support.clients import client_list, eventually, raw
-from tests.support.glide import import_glide
 from tests.support.scripted_node import ScriptedNode
 
 SECRET = "sésame"
@@ -449,6 +449,5 @@ def test_clients_node_is_cached_until_its_settings_change() -> None:
 
 
 def test_glide_tls_configuration_enables_host_name_checking() -> None:
-    glide = import_glide()
     given = glide.GlideClientConfiguration([glide.NodeAddress("example.org")], use_tls=True)
     assert as_node(given).dialer.make().check_hostname

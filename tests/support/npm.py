@@ -13,14 +13,14 @@ __all__ = ["Peer", "installed", "missing"]
 ROOT = Path(__file__).parents[2]
 PEERS = ROOT / "tests/long/interop/peers"
 PINNED = ("package.json", "package-lock.json")
-OLDEST_NODE = 16
+OLDEST_NODE = 26
 
 
 def missing() -> str | None:
     """The reason why peers cannot run on this machine; None if they can."""
     for command in ("node", "npm"):
         if shutil.which(command) is None:
-            return f"{command} is not installed (Debian: apt-get install nodejs npm)"
+            return f"{command} is not installed (.ci/toolchain installs Node)"
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, env=environment()).stdout
     if int(version.strip().lstrip("v").partition(".")[0] or 0) < OLDEST_NODE:
         return f"node {version.strip()} is too old: the peers need {OLDEST_NODE} or newer"

@@ -17,7 +17,7 @@ __all__ = ["JavaLock", "JavaPeer", "JavaRedisson", "built", "missing"]
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests/long/interop/redisson"
-OLDEST_JAVA = 17
+OLDEST_JAVA = 25
 FAST_START_OPTIONS = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")  # halves the time of a short Java run
 
 
@@ -25,7 +25,7 @@ def missing() -> str | None:
     """The reason why Redisson cannot run on this machine; None if it can."""
     for command in ("java", "javac", "mvn"):
         if shutil.which(command) is None:
-            return f"{command} is not installed (Debian: apt-get install default-jdk-headless maven)"
+            return f"{command} is not installed (.ci/toolchain installs Java and Maven)"
     version = subprocess.run(["javac", "-version"], capture_output=True, text=True, env=environment())
     found = re.search(r"javac (\d+)", version.stdout + version.stderr)  # Java 8 writes to standard error
     if found is None or int(found[1]) < OLDEST_JAVA:

@@ -193,7 +193,7 @@ def test_outdated_node_version_is_reported(tmp_path: Path, monkeypatch: pytest.M
         (tmp_path / name).write_text(f"#!/bin/sh\necho {version}\n")
         (tmp_path / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert npm.missing() == "node v12.22.9 is too old: the peers need 16 or newer"
+    assert npm.missing() == "node v12.22.9 is too old: the peers need 26 or newer"
 
 
 # ---- npm redlock ----
