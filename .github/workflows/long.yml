@@ -38,14 +38,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # the tests check out earlier releases from the git history
-      - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
-        with:
-          python-version: "3.11"
-      - name: Build the interpreter on which instruction counts are enforced
-        if: matrix.stage == 'meter'
+      - name: Install Python, GCC, Java, Maven and Node
         run: |
-          .ci/python "$HOME/python"
-          echo "$HOME/python/bin" >>"$GITHUB_PATH"
+          .ci/toolchain "$HOME/toolchain"
+          echo "$HOME/toolchain/bin" >>"$GITHUB_PATH"
+          echo "JAVA_HOME=$HOME/toolchain/lib/jvm" >>"$GITHUB_ENV"
       - name: Install micromamba # needs $CONDA, which ubuntu-24.04 sets; check before changing the image
         run: |
           "$CONDA/bin/conda" create -q -y -p "$HOME/micromamba" --override-channels -c conda-forge micromamba
@@ -68,9 +65,11 @@ jobs:
         with:
           persist-credentials: false
           fetch-depth: 0 # the tests check out earlier releases from the git history
-      - uses: actions/setup-python@83679a892e2d95755f2dac6acb0bfd1e9ac5d548 # v6.1.0
-        with:
-          python-version: "3.11"
+      - name: Install Python, GCC, Java, Maven and Node
+        run: |
+          .ci/toolchain "$HOME/toolchain"
+          echo "$HOME/toolchain/bin" >>"$GITHUB_PATH"
+          echo "JAVA_HOME=$HOME/toolchain/lib/jvm" >>"$GITHUB_ENV"
       - name: Take the server program out of its image
         run: |
           server=${IMAGE%%[:/]*}-server

@@ -97,12 +97,12 @@ def test_check_only_warns_on_an_interpreter_without_a_baseline(run_command, monk
 
 
 @pytest.mark.gate
-def test_ci_builds_the_python_version_that_the_baseline_was_recorded_with():
+def test_ci_installs_the_python_version_that_the_baseline_was_recorded_with():
     root = shares.ACCEPTED_FILE.parents[2]
-    version = re.search(r"^version=(.+)", (root / ".ci/python").read_text(), re.MULTILINE)[1]
+    version = re.search(r"^python=(.+)", (root / ".ci/toolchain").read_text(), re.MULTILINE)[1]
 
-    assert list(shares.read(f"CPython {version} on x86_64")) == CHECKED_ROWS
-    assert ".ci/python" in (root / ".github/workflows/ci.yml").read_text()
+    assert list(shares.read(f"CPython {version} on x86_64 (PGO)")) == CHECKED_ROWS
+    assert ".ci/toolchain" in (root / ".github/workflows/ci.yml").read_text()
 
 
 def test_check_passes_if_the_peer_slows_down_equally(run_command):

@@ -19,7 +19,7 @@ from redbolt.local import LocalNodes
 ROOT = Path(__file__).parents[3]
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
 PACKAGES = "pip", "pytest", "pytest-timeout", "colorama", "redis==8.2.1", "click", "cronsim", "tzdata"
-FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3.11"
+FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3.14"
 
 
 def run(*command: str | Path) -> None:
@@ -42,7 +42,7 @@ def main() -> None:
             shutil.copy(ROOT / name, "source")
         shutil.copy(ROOT / "tests/long/windows/checks.py", ".")
         conda = "--quiet", "--yes", "--platform=win-64", "--channel=conda-forge"
-        run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.11")
+        run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.14")
         # Remove the Linux-style `lib` folder, which would hide `Lib` under Wine.
         shutil.rmtree("python/lib", ignore_errors=True)
         run(*PIP, "install", *FOR_WINDOWS, "--no-compile", "--target=python/Lib/site-packages", *PACKAGES)

@@ -1,4 +1,4 @@
-"""Set up ``.venv-newest`` with the newest supported Python."""
+"""Set up ``.venv-oldest`` or ``.venv-newest``, with the oldest or the newest supported Python."""
 
 import os
 import re
@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-VENV = Path(".venv-newest")
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache"), "redbolt")
 
 
@@ -27,15 +26,17 @@ def interpreter(version):
     return shutil.which("python", path=folder / "bin")
 
 
-def main():
-    version = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())[-1]
+def main(age):
+    supported = re.findall(r"Python :: (3\.\d+)", Path("pyproject.toml").read_text())
+    version = {"oldest": supported[0], "newest": supported[-1]}[age]
     python = interpreter(version)
     if python is None:
         return f"Python {version} was not found: put python{version} or micromamba on the PATH"
-    if not (VENV / "bin" / f"python{version}").exists():
-        shutil.rmtree(VENV, ignore_errors=True)
-    return 0 if succeeds("make", f"{VENV}/.deps", f"PYTHON={python}", f"VENV={VENV}") else 1
+    venv = Path(f".venv-{age}")
+    if not (venv / "bin" / f"python{version}").exists():
+        shutil.rmtree(venv, ignore_errors=True)
+    return 0 if succeeds("make", f"{venv}/.deps", f"PYTHON={python}", f"VENV={venv}") else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1]))
