@@ -45,6 +45,8 @@ def main() -> None:
         run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.14")
         # Remove the Linux-style `lib` folder, which would hide `Lib` under Wine.
         shutil.rmtree("python/lib", ignore_errors=True)
+        # This module calls a function that Wine 8 lacks. `platform` works without it.
+        os.remove("python/DLLs/_wmi.pyd")
         run(*PIP, "install", *FOR_WINDOWS, "--no-compile", "--target=python/Lib/site-packages", *PACKAGES)
         run(*PIP, "download", *FOR_WINDOWS, "--dest=wheels", "setuptools", "Cython", "pip")
         for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON", "REDBOLT_"))]:
