@@ -19,7 +19,8 @@ from redbolt.local import LocalNodes
 ROOT = Path(__file__).parents[3]
 PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
 PACKAGES = "pip", "pytest", "pytest-timeout", "colorama", "redis==8.2.1", "click", "cronsim", "tzdata"
-FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3.14"
+# Debian's Wine 8 lacks functions that Python 3.14 calls.
+FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3.11"
 
 
 def run(*command: str | Path) -> None:
@@ -42,11 +43,9 @@ def main() -> None:
             shutil.copy(ROOT / name, "source")
         shutil.copy(ROOT / "tests/long/windows/checks.py", ".")
         conda = "--quiet", "--yes", "--platform=win-64", "--channel=conda-forge"
-        run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.14")
+        run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.11")
         # Remove the Linux-style `lib` folder, which would hide `Lib` under Wine.
         shutil.rmtree("python/lib", ignore_errors=True)
-        # This module calls a function that Wine 8 lacks. `platform` works without it.
-        os.remove("python/DLLs/_wmi.pyd")
         run(*PIP, "install", *FOR_WINDOWS, "--no-compile", "--target=python/Lib/site-packages", *PACKAGES)
         run(*PIP, "download", *FOR_WINDOWS, "--dest=wheels", "setuptools", "Cython", "pip")
         for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON", "REDBOLT_"))]:
