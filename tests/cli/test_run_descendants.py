@@ -25,6 +25,27 @@ for number in signal.SIGTERM, signal.SIGINT:
 while data := os.read(line, 1):
     os.write(line, data)
 """
+# Runs `python -m redbolt`, such that the thread which reports the command's exit ends only when it is joined.
+LATE_THREAD = """
+import runpy, sys, threading
+from redbolt._cli.run import _Command
+
+def wait_and_linger(command, wait=_Command._wait):
+    thread = threading.current_thread()
+    is_joined = threading.Event()
+
+    def join(*timeout):
+        is_joined.set()
+        threading.Thread.join(thread, *timeout)
+
+    thread.join = join
+    wait(command)
+    is_joined.wait()
+
+_Command._wait = wait_and_linger
+del sys.argv[1:4]
+runpy.run_module("redbolt", run_name="__main__")
+"""
 SCRIPTS = {
     "nested shells": """sh -c '"$@"; :' sh "$@"; :""",
     "timeout": 'timeout 1h "$@"; :',
@@ -96,8 +117,10 @@ def test_ctrl_c_reaches_a_descendant_in_another_session(start):
         assert connection.recv(1) == b"!"
 
 
-def test_a_daemon_outlives_a_command_that_exits_by_itself(start):
-    run, connection = start('setsid "$@" &')
+@pytest.mark.gate(whole=True)
+@pytest.mark.parametrize("wrapper", [(), (sys.executable, "-c", LATE_THREAD)], ids=["plain", "late thread"])
+def test_a_daemon_outlives_a_command_that_exits_by_itself(start, wrapper):
+    run, connection = start('setsid "$@" &', wrapper)
     assert run.wait(TIMEOUT) == 0
     assert is_responding(connection)
 

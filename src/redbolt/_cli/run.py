@@ -345,6 +345,7 @@ class _Command:
             self._kill()
             report_thread.join(1)
             return EXIT_LOST
+        self._wait_thread.join()  # or `__exit__` could take the command for running, and kill its daemons
         if self._is_interrupted:
             raise KeyboardInterrupt
         code = self._exit_code
