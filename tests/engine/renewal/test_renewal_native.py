@@ -236,6 +236,8 @@ kept = acquire_and_renew(engine_for((redbolt.Node.from_url(url),), "native"), le
 eventually(lambda: kept.renewal.renewed)
 parents = descriptors()
 reader, writer = os.pipe()
+import warnings
+warnings.filterwarnings("ignore", ".*is multi-threaded")  # the watchdog is renewing the lease
 pid = os.fork()
 if not pid:
     mine = descriptors()

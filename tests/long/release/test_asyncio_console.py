@@ -16,6 +16,7 @@ def test_the_first_example_for_asyncio_works_in_the_console():
     with LocalNodes() as nodes, redis.Redis.from_url(nodes[0].url) as client:
         typed = example.replace("redis://localhost:6379", nodes[0].url)
         typed = re.sub(r"(Lock\(.*)\)", r"\1, node_timeout=60)", typed) + "\n"
+        typed = re.sub(r":\n +", ": ", typed)  # from a pipe, Python 3.15.1 reads no block of several lines
         result = subprocess.run(
             [sys.executable, "-m", "asyncio"], input=typed, capture_output=True, text=True
         )

@@ -3,6 +3,8 @@
 import os
 import subprocess
 import sys
+import sysconfig
+from pathlib import Path
 
 import pytest
 
@@ -27,6 +29,12 @@ EXCLUDED_MODULES = (
 )  # excluded only to speed up the build
 
 
+def lacks_shared_library():
+    folder, name = sysconfig.get_config_vars("LIBDIR", "INSTSONAME")
+    return sys.platform == "linux" and not Path(folder, name).exists()
+
+
+@pytest.mark.skipif(lacks_shared_library(), reason="PyInstaller needs libpython; test-oldest runs this too")
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_pyinstaller_bundle_includes_the_lua_scripts_and_both_engines(tmp_path):
