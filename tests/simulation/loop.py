@@ -283,12 +283,15 @@ def simulated_environment(world: World, seed: int) -> Iterator[Loop]:
         stack.callback(outage._outages.clear)
         late_deletes._recent_deletes.clear()  # every run uses the same tokens and times
         world.wake_watchdog = simulated_watchdog.wake
+        real_engines = registry.engines()
         try:
             yield loop
         finally:
             loop.close()
             redbolt.close()
             registry._engines.clear()
+            # A later `close` would give them to the real watchdog, with deadlines on the simulated clock.
+            registry._all_engines.intersection_update(real_engines)
             watchdog.WATCHDOG._jobs = old
     if errors.first is not None:
         raise Violation(f"the library complains: {errors.first.getMessage()}") from (
