@@ -21,6 +21,7 @@ import pytest
 from redbolt import LockLost
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
+from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.monitor import Monitor
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.failures import failure
@@ -292,17 +293,32 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> str:
     return library
 
 
+def with_shim(shim, folder):
+    shift = folder / "shift"
+    shift.write_bytes(bytes(8))
+    return {
+        "LD_PRELOAD": " ".join(filter(None, [os.environ.get("LD_PRELOAD"), shim])),
+        "WALL_CLOCK_SHIFT": str(shift),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.parametrize("database", ["postgresql", "mariadb"])
+def test_wall_clock_jumps_do_not_stop_the_renewal_of_an_sql_lock(database, shim, tmp_path, request):
+    environment = with_shim(shim, tmp_path)
+    arguments = {"url": request.getfixturevalue(database).url, "path": environment["WALL_CLOCK_SHIFT"]}
+    scenario = "step_wall_clock_with_sql_lock"
+    with program("pauses_and_clock_steps", scenario, environment=environment, **arguments) as process:
+        finish(process)
+
+
 @pytest.mark.slow
 def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
     engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path
 ) -> None:
     """The wall clock jumps one hour forward, then two hours back."""
-    shift = tmp_path / "shift"
-    shift.write_bytes(bytes(8))
-    environment = {
-        "LD_PRELOAD": " ".join(filter(None, [os.environ.get("LD_PRELOAD"), shim])),
-        "WALL_CLOCK_SHIFT": str(shift),
-    }
+    environment = with_shim(shim, tmp_path)
     urls = [node.url for node in valkeys][:3]
     with program(
         "pauses_and_clock_steps",
@@ -310,6 +326,6 @@ def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
         environment=environment,
         urls=urls,
         engine_kind=engine_kind,
-        path=str(shift),
+        path=environment["WALL_CLOCK_SHIFT"],
     ) as process:
         finish(process)

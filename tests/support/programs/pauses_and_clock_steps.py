@@ -10,6 +10,7 @@ import threading
 import time
 from typing import Any
 
+import redbolt
 from redbolt import LockLost
 from redbolt._base.clock import now_ns
 from tests.support.clients import SLACK, eventually
@@ -141,6 +142,19 @@ def step_wall_clock(urls: list[str], engine_kind: str, path: str) -> None:
     with timing_check(LockLost):
         assert lock.owned()
         lock.release()
+
+
+def step_wall_clock_with_sql_lock(url: str, path: str) -> None:
+    """Keep a lock in a database for longer than its lease after each step of the wall clock."""
+    with open(path, "r+b") as file:
+        shift = mmap.mmap(file.fileno(), 8)
+    ttl = 1 * SLACK
+    with redbolt.connect(url).lock("name", ttl) as lock:
+        for hours in (1, -1, 0):
+            shift[:] = struct.pack("=q", hours * 3600)
+            target = time.monotonic() + 2 * ttl
+            eventually(lambda target=target: time.monotonic() + lock.left() > target or not lock.held)
+            assert lock.held
 
 
 if __name__ == "__main__":

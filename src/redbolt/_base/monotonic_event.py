@@ -1,0 +1,58 @@
+"""An event whose timeout does not depend on the wall clock."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from redbolt._base import greenlets
+from redbolt._base.background import max_blocking_time, real_rlock
+from redbolt._base.pipe import Pipe
+from redbolt._base.system import select
+
+__all__ = ["MonotonicEvent"]
+
+_POLL_INTERVAL_S: Final = 0.01  # the longest wait while the process has no descriptor to spare
+
+
+class MonotonicEvent:
+    """An auto-reset event with one `BackgroundThread` as its waiter. Any thread or greenlet may set it.
+
+    It waits in ``poll``. A Python that is built without ``sem_clockwait`` times the waits of its own locks
+    by the wall clock, so they last longer if that clock is set back.
+    """
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._pipe = Pipe()
+        self._mutex = real_rlock()  # keeps `set` from writing to a descriptor that has just been closed
+
+    def set(self) -> None:
+        """Wake the waiter. If nobody is waiting, the next wait returns at once."""
+        self._is_set = True
+        with self._mutex:
+            self._pipe.wake()
+
+    def wait(self, seconds: float) -> None:
+        """Wait until the event is set, then clear it. The wait may end early."""
+        poll = greenlets.blocking_poll()
+        try:
+            with self._mutex:
+                poll.register(self._pipe.open(), select.POLLIN)
+        except OSError:
+            seconds = min(seconds, _POLL_INTERVAL_S)
+        if not self._is_set:
+            poll.poll(math.ceil(1000 * max_blocking_time(max(0.0, seconds))))
+        if self._pipe.is_intact():
+            self._pipe.drain()
+        self._is_set = False
+
+    def close(self) -> None:
+        """Close the descriptors. The waiter calls this when it is done."""
+        with self._mutex:
+            self._pipe.close()
+
+    def close_after_fork(self) -> None:
+        """Close the inherited descriptors, without the mutex that a thread of the parent may have held."""
+        self._mutex = real_rlock()
+        self._pipe.close()
