@@ -6,7 +6,7 @@ import math
 from typing import Final
 
 from redbolt._base import greenlets
-from redbolt._base.background import max_blocking_time, real_rlock
+from redbolt._base.background import max_blocking_time
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
 
@@ -25,20 +25,17 @@ class MonotonicEvent:
     def __init__(self) -> None:
         self._is_set = False
         self._pipe = Pipe()
-        self._mutex = real_rlock()  # keeps `set` from writing to a descriptor that has just been closed
 
     def set(self) -> None:
         """Wake the waiter. If nobody is waiting, the next wait returns at once."""
         self._is_set = True
-        with self._mutex:
-            self._pipe.wake()
+        self._pipe.wake()
 
     def wait(self, seconds: float) -> None:
         """Wait until the event is set, then clear it. The wait may end early."""
         poll = greenlets.blocking_poll()
         try:
-            with self._mutex:
-                poll.register(self._pipe.open(), select.POLLIN)
+            poll.register(self._pipe.open(), select.POLLIN)
         except OSError:
             seconds = min(seconds, _POLL_INTERVAL_S)
         if not self._is_set:
@@ -48,11 +45,5 @@ class MonotonicEvent:
         self._is_set = False
 
     def close(self) -> None:
-        """Close the descriptors. The waiter calls this when it is done."""
-        with self._mutex:
-            self._pipe.close()
-
-    def close_after_fork(self) -> None:
-        """Close the inherited descriptors, without the mutex that a thread of the parent may have held."""
-        self._mutex = real_rlock()
+        """Close the descriptors, once nobody waits any more."""
         self._pipe.close()

@@ -1,0 +1,47 @@
+"""The pipe that wakes the renewal thread is closed with it, and needs nothing that programs patch."""
+
+import subprocess
+import sys
+from unittest import mock
+
+import pytest
+
+from redbolt._base.monotonic_event import MonotonicEvent
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counting descriptors needs /proc")
+
+AMONG_GREENLETS = """
+import gevent.monkey; gevent.monkey.patch_all()
+import os, gevent
+from redbolt._base.monotonic_event import MonotonicEvent
+
+gevent.sleep(0)  # creates the hub
+before = len(os.listdir("/proc/self/fd"))
+event = MonotonicEvent()
+event.wait(0)
+event.close()
+print(len(os.listdir("/proc/self/fd")) - before)
+"""
+
+
+@pytest.mark.slow
+def test_descriptors_are_closed_although_the_hub_never_runs_again():
+    assert subprocess.check_output([sys.executable, "-c", AMONG_GREENLETS], text=True) == "0\n"
+
+
+@pytest.mark.parametrize("function", ["pipe", "fstat", "set_blocking", "close"])
+def test_event_works_while_a_function_of_os_is_mocked(function):
+    event = MonotonicEvent()
+    with mock.patch(f"os.{function}", side_effect=AssertionError):
+        event.wait(0)
+        event.set()
+        event.wait(3600)
+        event.close()
+
+
+def test_event_that_is_set_before_its_first_wait_does_not_block():
+    event = MonotonicEvent()
+    event.set()
+    event.wait(3600)
+    assert not event._is_set
+    event.close()
