@@ -46,4 +46,4 @@ class MonotonicEvent:
 
     def close(self) -> None:
         """Close the descriptors, once nobody waits any more."""
-        self._pipe.close()
+        self._pipe.close(at_once=True)
