@@ -12,6 +12,7 @@ import re
 import signal
 import subprocess
 import sys
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -31,6 +32,8 @@ _GREENLETS = re.compile("greenlet|gevent|eventlet")  # they must patch before an
 def main(scenarios: Mapping[str, Any]) -> None:
     """Run one scenario and write its result, if it has one, as JSON to standard output."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore SIGINT
+    # As in pyproject.toml. Only `daemons.forks` checks that no thread is left at a fork.
+    warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork", DeprecationWarning)
     scenario, arguments = json.loads(sys.argv[1])
     result = scenarios[scenario](**arguments)
     if result is not None:

@@ -357,7 +357,6 @@ def blocked_hub(library: str, when: str, url: str, disconnects: bool, custom_con
     threads = len(os.listdir("/proc/self/task"))
     with servers.lock("first"):
         pass
-    warnings.filterwarnings("ignore", ".*is multi-threaded")  # the renewing thread never ends here
     if not disconnects and (child := os.fork()) == 0:
         os._exit(0 if hold("child") else 1)
     is_kept = greenlets.wait(greenlets.spawn(hold, "parent"))
