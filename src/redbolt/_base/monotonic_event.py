@@ -24,7 +24,7 @@ class MonotonicEvent:
 
     def __init__(self) -> None:
         self._is_set = False
-        self._pipe = Pipe()
+        self._pipe = Pipe(bypasses_os=True)
 
     def set(self) -> None:
         """Wake the waiter. If nobody is waiting, the next wait returns at once."""
@@ -46,4 +46,4 @@ class MonotonicEvent:
 
     def close(self) -> None:
         """Close the descriptors, once nobody waits any more."""
-        self._pipe.close(at_once=True)
+        self._pipe.close()
