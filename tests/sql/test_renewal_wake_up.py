@@ -1,11 +1,15 @@
 """The pipe that wakes the renewal thread is closed with it, and needs nothing that programs patch."""
 
+import errno
 import subprocess
 import sys
+import threading
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
+from redbolt._base import greenlets
 from redbolt._base.monotonic_event import MonotonicEvent
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counting descriptors needs /proc")
@@ -45,3 +49,29 @@ def test_event_that_is_set_before_its_first_wait_does_not_block():
     event.wait(3600)
     assert not event._is_set
     event.close()
+
+
+def test_another_thread_wakes_a_waiter_that_is_about_to_poll(monkeypatch):
+    event = MonotonicEvent()
+    real_poll = greenlets.blocking_poll()
+    ready = []
+
+    def poll_after_set(timeout):
+        setter = threading.Thread(target=event.set)
+        setter.start()
+        setter.join()
+        ready.extend(real_poll.poll(0))
+
+    poll = SimpleNamespace(register=real_poll.register, poll=poll_after_set)
+    with monkeypatch.context() as patch:
+        patch.setattr(greenlets, "blocking_poll", lambda: poll)
+        event.wait(3600)
+    event.close()
+    assert ready
+
+
+def test_wait_ends_early_while_the_process_has_no_descriptor_left():
+    event = MonotonicEvent()
+    with mock.patch("posix.pipe", side_effect=OSError(errno.EMFILE, "Too many open files")) as pipe:
+        event.wait(3600)
+    assert pipe.called

@@ -9,14 +9,13 @@ import pytest
 PROGRAM = """
 import gevent.monkey; gevent.monkey.patch_all()
 import os, sys, gevent, redbolt
+from redbolt._engine import thread_tracker
 from tests.support.clients import eventually
 
 holder, waiter = redbolt.Lock(sys.argv[1], "name"), redbolt.Lock(sys.argv[1], "name")
 assert holder.acquire()
 gevent.spawn(waiter.acquire)
-eventually(lambda: waiter._wait_queue.waiters)
-for _ in range(100):  # lets the waiter begin to listen
-    gevent.sleep(0.003)
+eventually(lambda: any(tracker._pipe for tracker in thread_tracker._trackers))
 if not (child := os.fork()):
     gevent.sleep(0.01)  # runs the inherited loop
     os._exit(0)
