@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import threading
 import time
 from collections.abc import Callable
@@ -314,10 +315,13 @@ def test_wall_clock_jumps_do_not_stop_the_renewal_of_an_sql_lock(database, shim,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("with_waiters", [False, True], ids=["holder", "waiters"])
 def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
-    engine_kind: str, valkeys: LocalNodes, shim: str, tmp_path: Path
+    engine_kind: str, with_waiters: bool, valkeys: LocalNodes, shim: str, tmp_path: Path
 ) -> None:
     """The wall clock jumps one hour forward, then two hours back."""
+    if with_waiters and engine_kind == "pure" and not sysconfig.get_config_var("HAVE_SEM_CLOCKWAIT"):
+        pytest.skip("this Python times the waits of its locks by the wall clock; see docs/not-guaranteed.md")
     environment = with_shim(shim, tmp_path)
     urls = [node.url for node in valkeys][:3]
     with program(
@@ -327,5 +331,6 @@ def test_wall_clock_jumps_do_not_affect_leases_waits_or_renewals(
         urls=urls,
         engine_kind=engine_kind,
         path=environment["WALL_CLOCK_SHIFT"],
+        with_waiters=with_waiters,
     ) as process:
         finish(process)

@@ -85,8 +85,11 @@ def pause_beyond_lease(urls: list[str], engine_kind: str, lease: float, rounds: 
         assert renewal.valid_until_ns == 0
 
 
-def step_wall_clock(urls: list[str], engine_kind: str, path: str) -> None:
-    """Keep the lock while the wall clock changes. A preloaded library shifts the clock."""
+def step_wall_clock(urls: list[str], engine_kind: str, path: str, with_waiters: bool) -> None:
+    """Keep the lock while the wall clock changes. A preloaded library shifts the clock.
+
+    With ``with_waiters``, two threads are in timed waits during each step.
+    """
     with open(path, "r+b") as file:
         shift = mmap.mmap(file.fileno(), 8)
     lock = lock_on(urls, engine_kind, timeout=1 * SLACK, renew=True, node_timeout=2 * SLACK)
@@ -107,16 +110,15 @@ def step_wall_clock(urls: list[str], engine_kind: str, path: str) -> None:
                 assert got is False
 
         contender = lock_on(urls, engine_kind, sleep=0.05 * SLACK, node_timeout=2 * SLACK)
-        threads = [
-            threading.Thread(target=wait, args=("lost", lambda: lease.lost.wait(span))),
-            threading.Thread(
-                target=wait,
-                args=("acquire", lambda contender=contender: contender.acquire(blocking_timeout=span)),
-            ),
-        ]
+        waits = {}
+        if with_waiters:
+            waits["lost"] = lambda: lease.lost.wait(span)
+            waits["acquire"] = lambda contender=contender: contender.acquire(blocking_timeout=span)
+        threads = [threading.Thread(target=wait, args=item) for item in waits.items()]
         for thread in threads:
             thread.start()
-        eventually(lambda contender=contender: contender._wait_queue.waiters)  # type: ignore[misc]
+        if with_waiters:
+            eventually(lambda contender=contender: contender._wait_queue.waiters)  # type: ignore[misc]
         wall, left, count, before = time.time(), lock.left(), renewal.renewed, time.monotonic()
         shift[:] = struct.pack("=q", hours * 3600)
         moved = abs(time.time() - wall)
@@ -126,7 +128,7 @@ def step_wall_clock(urls: list[str], engine_kind: str, path: str) -> None:
         assert renewal.renewed > count or abs(after - left) < 0.05 + time.monotonic() - before
         for thread in threads:
             thread.join(10 * SLACK)
-        assert set(took) == {"lost", "acquire"}
+        assert set(took) == set(waits)
         for name, seconds in took.items():
             assert span - 0.05 <= seconds, (name, seconds)
             with timing_check():
