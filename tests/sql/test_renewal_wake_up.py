@@ -1,6 +1,7 @@
 """The pipe that wakes the renewal thread is closed with it, and needs nothing that programs patch."""
 
 import errno
+import os
 import subprocess
 import sys
 import threading
@@ -9,7 +10,7 @@ from unittest import mock
 
 import pytest
 
-from redbolt._base import greenlets
+from redbolt._base import greenlets, monotonic_event
 from redbolt._base.monotonic_event import MonotonicEvent
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counting descriptors needs /proc")
@@ -64,7 +65,7 @@ def test_another_thread_wakes_a_waiter_that_is_about_to_poll(monkeypatch):
 
     poll = SimpleNamespace(register=real_poll.register, poll=poll_after_set)
     with monkeypatch.context() as patch:
-        patch.setattr(greenlets, "blocking_poll", lambda: poll)
+        patch.setattr(monotonic_event, "_new_poll", lambda: poll)
         event.wait(3600)
     event.close()
     assert ready
@@ -75,3 +76,32 @@ def test_wait_ends_early_while_the_process_has_no_descriptor_left():
     with mock.patch("posix.pipe", side_effect=OSError(errno.EMFILE, "Too many open files")) as pipe:
         event.wait(3600)
     assert pipe.called
+
+
+def test_pipe_is_opened_once_a_descriptor_is_free_again():
+    event = MonotonicEvent()
+    with mock.patch("posix.pipe", side_effect=OSError(errno.EMFILE, "Too many open files")):
+        event.wait(0)
+    event.wait(0)
+    assert event._pipe.is_intact()
+    event.close()
+
+
+def test_pipe_that_the_program_has_closed_is_not_replaced():
+    event = MonotonicEvent()
+    event.wait(0)
+    for end in event._pipe._ends[0]:
+        os.close(end)
+    with mock.patch("posix.pipe", side_effect=AssertionError):
+        event.wait(3600)
+        event.set()
+        event.wait(3600)
+    event.close()
+
+
+def test_wait_does_not_call_a_mock_of_poll():
+    with mock.patch("select.poll") as poll:
+        event = MonotonicEvent()
+        event.wait(0)
+    event.close()
+    assert not poll.called

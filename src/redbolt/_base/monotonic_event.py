@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from redbolt._base import greenlets
 from redbolt._base.background import max_blocking_time
 from redbolt._base.pipe import Pipe
-from redbolt._base.system import select
+from redbolt._base.system import WINDOWS, select
 
 __all__ = ["MonotonicEvent"]
 
-_POLL_INTERVAL_S: Final = 0.01  # the longest wait while the process has no descriptor to spare
+_POLL_INTERVAL_S: Final = 0.01  # the longest wait without a pipe
+# Looked up only once: a mock of `select.poll` returns at once, which would make the waiter spin.
+_new_poll: Callable[[], greenlets.Poll] = select.poll if WINDOWS else greenlets.original("select", "poll")
 
 
 class MonotonicEvent:
@@ -20,11 +24,15 @@ class MonotonicEvent:
 
     It waits in ``poll``. A Python that is built without ``sem_clockwait`` times the waits of its own locks
     by the wall clock, so they last longer if that clock is set back.
+
+    If the program closes the pipe, as a daemon may, no other is opened, and each wait is short. Closing wakes
+    the waiter, so a new pipe would take the numbers that have just become free, such as that of stdin.
     """
 
     def __init__(self) -> None:
         self._is_set = False
         self._pipe = Pipe(bypasses_os=True)
+        self._reader: int | None = None
 
     def set(self) -> None:
         """Wake the waiter. If nobody is waiting, the next wait returns at once."""
@@ -33,10 +41,14 @@ class MonotonicEvent:
 
     def wait(self, seconds: float) -> None:
         """Wait until the event is set, then clear it. The wait may end early."""
-        poll = greenlets.blocking_poll()
-        try:
-            poll.register(self._pipe.open(), select.POLLIN)
-        except OSError:
+        if self._reader is None:
+            with suppress(OSError):  # the process has no descriptor to spare
+                self._reader = self._pipe.open()
+
+        poll = _new_poll()
+        if self._reader is not None and self._pipe.is_intact():
+            poll.register(self._reader, select.POLLIN)
+        else:
             seconds = min(seconds, _POLL_INTERVAL_S)
         if not self._is_set:
             poll.poll(math.ceil(1000 * max_blocking_time(max(0.0, seconds))))
