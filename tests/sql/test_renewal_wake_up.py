@@ -28,6 +28,16 @@ event.close()
 print(len(os.listdir("/proc/self/fd")) - before)
 """
 
+IMPORTED_UNDER_A_MOCK = """
+import redbolt
+from unittest import mock
+
+with mock.patch("select.poll") as poll:
+    from redbolt._base.monotonic_event import MonotonicEvent
+MonotonicEvent().wait(0)
+print(poll.call_count)
+"""
+
 
 @pytest.mark.slow
 def test_descriptors_are_closed_although_the_hub_never_runs_again():
@@ -105,3 +115,8 @@ def test_wait_does_not_call_a_mock_of_poll():
         event.wait(0)
     event.close()
     assert not poll.called
+
+
+@pytest.mark.slow
+def test_mock_of_poll_that_was_active_at_the_import_is_not_kept():
+    assert subprocess.check_output([sys.executable, "-c", IMPORTED_UNDER_A_MOCK], text=True) == "0\n"

@@ -5,18 +5,22 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from types import BuiltinFunctionType
 from typing import Final
 
 from redbolt._base import greenlets
 from redbolt._base.background import max_blocking_time
 from redbolt._base.pipe import Pipe
-from redbolt._base.system import WINDOWS, select
+from redbolt._base.system import select
 
 __all__ = ["MonotonicEvent"]
 
 _POLL_INTERVAL_S: Final = 0.01  # the longest wait without a pipe
-# Looked up only once: a mock of `select.poll` returns at once, which would make the waiter spin.
-_new_poll: Callable[[], greenlets.Poll] = select.poll if WINDOWS else greenlets.original("select", "poll")
+
+# Keep the built-in function, if it is in place: a later mock returns at once, so the waiter would spin.
+_new_poll: Callable[[], greenlets.Poll] = greenlets.blocking_poll
+if type(getattr(select, "poll", None)) is BuiltinFunctionType:
+    _new_poll = select.poll
 
 
 class MonotonicEvent:
@@ -25,8 +29,8 @@ class MonotonicEvent:
     It waits in ``poll``. A Python that is built without ``sem_clockwait`` times the waits of its own locks
     by the wall clock, so they last longer if that clock is set back.
 
-    If the program closes the pipe, as a daemon may, no other is opened, and each wait is short. Closing wakes
-    the waiter, so a new pipe would take the numbers that have just become free, such as that of stdin.
+    If the program closes the pipe, as a daemon may, no other is opened, and each wait is short. Closing can
+    wake the waiter, so a new pipe would take the numbers that have just become free, such as that of stdin.
     """
 
     def __init__(self) -> None:
