@@ -1,7 +1,7 @@
 """A proxy that counts the bytes and the script texts that clients send to one server."""
 
 import hashlib
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from functools import cache
 
 from redbolt._lock.permits import _TOTAL_SCRIPT
@@ -34,8 +34,8 @@ def script_names():
 class ByteMeter(FaultProxy):
     """Counts what is sent in steady state, so it leaves out the texts that load a script.
 
-    A connection loads a script with its first `LOADS` texts. Those before its first ``EVALSHA`` are left out
-    too, because a client may send any number before a slow server has answered one.
+    A connection loads a script with its first `LOADS` texts. The count starts again when the server first
+    answers the script's ``EVALSHA``: until then, a client may send or repeat any number of commands as text.
 
     Attributes:
         runs: how often each script was sent, by text or by digest.
@@ -43,11 +43,12 @@ class ByteMeter(FaultProxy):
 
     def __init__(self, node):
         self.runs = Counter()
-        self._bytes = 0  # without the script texts
+        self._bytes = 0  # without the script texts, and without any command that repeats a text
         self._unparsed = defaultdict(bytes)
         self._texts = Counter()
-        self._sent_by_digest = set()
-        self._repeats = defaultdict(list)  # the sizes of the texts, by connection and script
+        self._unanswered = defaultdict(deque)  # the scripts that were sent by digest, by connection
+        self._answered = set()
+        self._repeats = defaultdict(list)  # the sizes of the commands, by connection and script
         super().__init__(node)
 
     def repeated_texts(self):
@@ -78,11 +79,25 @@ class ByteMeter(FaultProxy):
         name = script_names().get(digest, f"unknown script {digest.decode()}")
         self.runs[name] += 1
         use = link, name
-        if command == b"EVAL":
+        if command == b"EVALSHA":
+            self._unanswered[link].append(name)
+            if use not in self._answered:
+                self._repeats.pop(use, None)
+            return
+
+        self._texts[use] += 1
+        if use not in self._answered and name in self._unanswered[link]:
+            self._bytes -= length
+        elif self._texts[use] > LOADS:
+            self._bytes -= length
+            self._repeats[use].append(length)
+        else:
             self._bytes -= len(words[1])
-            self._texts[use] += 1
-            if self._texts[use] > LOADS:
-                self._repeats[use].append(len(words[1]))
-        elif use not in self._sent_by_digest:
-            self._sent_by_digest.add(use)
-            self._repeats.pop(use, None)
+
+    def _take_reply(self, link, command, reply):
+        if command == "EVALSHA":
+            use = link, self._unanswered[link].popleft()
+            if use not in self._answered and not reply.startswith(b"-"):
+                self._answered.add(use)
+                self._texts[use] = 0
+        super()._take_reply(link, command, reply)

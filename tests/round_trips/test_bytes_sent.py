@@ -7,6 +7,7 @@ import pytest
 
 from redbolt._redis.command_definition import source_of
 from tests.conftest import ENGINE_KINDS
+from tests.support import resp
 from tests.support.actors import APIS
 from tests.support.clients import Client, eventually
 
@@ -78,19 +79,29 @@ def test_meter_counts_a_text_only_after_the_script_is_loaded(valkey):
     text = source_of("release")
     with ByteMeter(valkey) as meter:
         with Client(meter) as client:
-            for _ in range(LOADS + 1):
-                client.ask("EVAL", text, 1, "name", "token")
-            assert meter.repeated_texts() == {"release": 1}
-
-            client.ask("EVALSHA", digest_of(text), 1, "name", "token")
-            assert not meter.repeated_texts()
-
-            client.ask("EVAL", text, 1, "name", "token")
-            client.ask("EVALSHA", digest_of(text), 1, "name", "token")
+            for _ in range(2):  # only the first answer to a digest restarts the count
+                for _ in range(LOADS + 1):
+                    client.ask("EVAL", text, 1, "name", "token")
+                assert meter.repeated_texts() == {"release": 1}
+                client.ask("EVALSHA", digest_of(text), 1, "name", "token")
         eventually(lambda: not meter.open_connections)
 
     assert meter.repeated_texts() == {"release": 1}
-    assert meter.steady_bytes() == meter.bytes_up - (LOADS + 1) * len(text)
+    first_repeat = resp.command("EVAL", text, 1, "name", "token")
+    assert meter.steady_bytes() == meter.bytes_up - 2 * LOADS * len(text) - len(first_repeat)
+
+
+def test_meter_leaves_out_the_texts_before_a_slow_server_answers_the_digest(valkey):
+    text = source_of("release")
+    with ByteMeter(valkey) as meter, Client(meter) as client:
+        client.ask("EVAL", text, 1, "name", "token")
+        meter.hold("up")
+        client.socket.sendall(resp.command("EVALSHA", digest_of(text), 1, "name", "token"))
+        client.socket.sendall(resp.command("EVAL", text, 1, "name", "token") * (LOADS + 1))
+        eventually(lambda: meter.runs["release"] == LOADS + 3)
+        meter.clear_faults()
+        eventually(lambda: meter.replies == LOADS + 3)
+    assert not meter.repeated_texts()
 
 
 def test_tables_name_existing_operations():
