@@ -90,6 +90,7 @@ class Program:
         self.rival = rival_type.new(self.backend.threads, self.backend, self.name)
 
         self.entries, self.users, self.view, self.sales = [], set(), None, 0
+        self.steps = []
         self.notified, self.must_notify, self.may_notify = Counter(), Counter(), Counter()
         self.is_deleted = self.has_failed = False
         self.losses = self.unsure_losses = self.copies = 0
@@ -124,15 +125,22 @@ class Program:
     def run(self, step, *arguments):
         if self.has_failed:
             return
+        self.steps.append((step.__name__, *arguments))
         try:
             step(self, *arguments)
             self._check()
         except BaseException as error:
             self.has_failed = True
+            error.add_note(self._describe())
             if not isinstance(error, (AssertionError, redbolt.LockError)) or not self._has_stalled():
                 raise
             self.setting.counts["ended by a stall"] += 1
             print(f"ended by a stall: {error!r}")
+
+    def _describe(self):
+        """Describe the program, because Hypothesis prints it only if the failure happens again."""
+        callers = "tasks" if self.is_async else "threads"
+        return f"{self.type.name} of {callers} with {self.options}, after {self.steps}"
 
     def _has_stalled(self):
         ended = ThreadTimestamp.now()
@@ -360,6 +368,8 @@ class Program:
             if not self.is_deleted:  # the key outlives a lease that an adopter's `max_hold` has cut short
                 key_expiry = max(self.most.expiry, self.most.expiry_at_adoption)
                 self._jump(max(key_expiry - now(), 0) + self.most.notice)
+            elif self.type.name == "MultiLock":  # its members are found lost one by one, in any order
+                self._wait_until(self.lost.is_set, "the first member reports the loss")
             self._handle_loss()
             return
 
