@@ -179,6 +179,7 @@ class RowGrant(SessionGrant):
         until_ns: when the lease expires. Once it is abandoned, when to stop trying to remove it.
         due_ns: when the next renewal or retry is due.
         record: the job record that the release stores.
+        is_cleaned_up: whether the renewal thread has removed the abandoned lease.
         pin: set once the lock is verified in a transaction.
     """
 
@@ -188,6 +189,7 @@ class RowGrant(SessionGrant):
     due_ns: int = 0
     record: bytes | None = None
     is_abandoned: bool = False
+    is_cleaned_up: bool = False
     pin: Pin | None = None
 
     ends_when_collected = True
@@ -250,6 +252,7 @@ class RowGrant(SessionGrant):
         try:
             if self.is_abandoned:
                 self.remove(sent_ns + row.reply_timeout_ns, Purpose.BACKGROUND)
+                self.is_cleaned_up = True
                 return False
             if not self.held:
                 self.due_ns = sent_ns + row.lease_ns
@@ -285,7 +288,7 @@ class RowGrant(SessionGrant):
 
     def abandon(self) -> None:
         self.end()
-        if self.lost == self._gone_reason:
+        if self.is_cleaned_up or self.lost == self._gone_reason:
             # There is nothing to remove. On MySQL, trying would lock the row, and so refuse an acquire.
             self.row.database.forget(self)
             return
