@@ -66,12 +66,7 @@ def module_name(path: Path) -> str:
     return ".".join(parts).removesuffix(".__init__")
 
 
-MODULES = {
-    module_name(path): path
-    for path in SOURCES.rglob("*.py")
-    # Skip the compatibility modules, which exist only so that old pickles load.
-    if not path.read_text().startswith('"""Keeps the import path that')
-}
+MODULES = {module_name(path): path for path in SOURCES.rglob("*.py")}
 
 
 def imports(node: ast.AST, package: str) -> Iterator[str]:

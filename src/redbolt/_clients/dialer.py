@@ -11,6 +11,7 @@ from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_pr
 from redbolt._clients.tls_port import with_plaintext_detection
 from redbolt._clients.tls_settings import TlsSettings
 from redbolt._clients.tls_setup import with_guarded_setup
+from redbolt._old_pickles import dialer_state
 
 __all__ = ["Dialer"]
 
@@ -76,6 +77,9 @@ class Dialer:
 
     def __repr__(self) -> str:
         return f"<Dialer {self.name}>"
+
+    def __setstate__(self, state: list[Any]) -> None:
+        Dialer.__init__(self, *dialer_state(state))
 
     def __deepcopy__(self, memo: object) -> Dialer:
         return self
