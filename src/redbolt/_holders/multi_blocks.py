@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
 from redbolt._holders.call_drivers import CallGenerator
 from redbolt._holders.callers import Caller, OwnableLock, lease_for_block, lease_of
-from redbolt._holders.lease_protocol import LeaseT
+from redbolt._holders.lease_protocol import AnyLease
 from redbolt._holders.multi import release_all
 from redbolt._holders.with_statements import watch_block
 from redbolt.errors import LockError
@@ -24,7 +24,7 @@ class _MultiLock(Protocol):
     def _report_release_error(self, release_error: LockError, error: BaseException | None) -> None: ...
 
 
-def begin_blocks(
+def begin_blocks[LeaseT: AnyLease](
     anchor: object, locks: Sequence[OwnableLock[LeaseT]], caller: Caller, bound_exit: MethodType | None
 ) -> None:
     """Open a `Block` on each lock that was just acquired. ``bound_exit`` is the statement's bound exit
@@ -36,7 +36,7 @@ def begin_blocks(
         watch_block(bound_exit, lock, block)
 
 
-def end_blocks(
+def end_blocks[LeaseT: AnyLease](
     anchor: object,
     locks: Sequence[OwnableLock[LeaseT]],
     caller: Caller,
@@ -92,7 +92,7 @@ def end_blocks(
     remove_watches(blocks.values())
 
 
-def remove_watches(blocks: Iterable[Block[LeaseT] | None]) -> None:
+def remove_watches[LeaseT: AnyLease](blocks: Iterable[Block[LeaseT] | None]) -> None:
     """Cancel the interrupt cleanup of blocks whose exit has completed; see
     `redbolt._holders.with_statements`.
     """

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, Protocol, overload
 
 __all__ = ["SkippingDecorator"]
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Otherwise_co = TypeVar("Otherwise_co", covariant=True)
 
-
-class SkippingDecorator(Protocol[Otherwise_co]):
+class SkippingDecorator[Otherwise](Protocol):
     """A decorator whose wrapper returns either the sync or async function's result, or ``otherwise``."""
 
     @overload
-    def __call__(
+    def __call__[**P, T](
         self, function: Callable[P, Coroutine[Any, Any, T]], /
-    ) -> Callable[P, Coroutine[Any, Any, T | Otherwise_co]]: ...
+    ) -> Callable[P, Coroutine[Any, Any, T | Otherwise]]: ...
     @overload
-    def __call__(self, function: Callable[P, T], /) -> Callable[P, T | Otherwise_co]: ...
+    def __call__[**P, T](self, function: Callable[P, T], /) -> Callable[P, T | Otherwise]: ...

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter, itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.log import warn_once
@@ -39,7 +39,6 @@ from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["MultiBase"]
 
-L = TypeVar("L", bound=LockBase)
 
 # A lock that was acquired less than this long ago is not rechecked with the servers. The limit is capped at
 # 1% of the lease.
@@ -55,7 +54,7 @@ _MIXED_NODE_TIMEOUT_WARNING = (
 )
 
 
-class MultiBase(MultiLockBase[L]):
+class MultiBase[L: LockBase](MultiLockBase[L]):
     """Combines several Redis or Valkey locks into one lock; see `MultiLockBase`.
 
     Attributes:

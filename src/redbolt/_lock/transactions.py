@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable
 from functools import cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from redbolt._base.arguments import Seconds
 
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from redbolt._transaction.transaction import Transaction
 
 __all__ = ["AsyncTransactions", "SyncTransactions"]
-
-T = TypeVar("T")
 
 
 @cache
@@ -95,22 +93,22 @@ class SyncTransactions:
         return transaction
 
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None,
         decode: Literal[False] | None = None,
     ) -> T: ...  # fmt: skip
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
     ) -> T: ...  # fmt: skip
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
     ) -> T: ...  # fmt: skip
-    def update(
+    def update[T](
         self,
         function: Callable[[Transaction], T],
         *keys: Key | Iterable[Key],
@@ -198,22 +196,22 @@ class AsyncTransactions:
         return transaction
 
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[bytes]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None,
         decode: Literal[False] | None = None,
     ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[str]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: Literal[True],
     ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
     @overload
-    def update(
+    def update[T](
         self, function: Callable[[Transaction[bytes | str]], T], *keys: Key | Iterable[Key],
         blocking: bool | None = None, blocking_timeout: Seconds | None = None, decode: bool | None,
     ) -> Coroutine[Any, Any, T]: ...  # fmt: skip
-    def update(
+    def update[T](
         self,
         function: Callable[[Transaction], T],
         *keys: Key | Iterable[Key],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, TypeVar
+from typing import Any
 
 from redbolt._base.arguments import Seconds
 from redbolt._holders.blocks import Block
@@ -18,10 +18,8 @@ from redbolt.errors import LockError
 
 __all__ = ["MultiBase"]
 
-L = TypeVar("L", bound=SessionLock)
 
-
-class MultiBase(MultiLockBase[L]):
+class MultiBase[L: SessionLock](MultiLockBase[L]):
     """The base class of `MultiLock` on ZooKeeper and SQL databases; see `MultiLockBase`."""
 
     __slots__ = ()

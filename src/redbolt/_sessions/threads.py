@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import Any, Self, Unpack
 
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
@@ -21,8 +21,6 @@ from redbolt._sessions.multi import MultiBase
 from redbolt.lease import Loss
 
 __all__ = ["Lost", "ThreadLock", "ThreadMultiLock"]
-
-L = TypeVar("L", bound="ThreadLock")
 
 
 class Lost(Loss):
@@ -152,7 +150,7 @@ class ThreadLock(SessionLock, _ContextManagerMixin):
         return self._find_holder()
 
 
-class ThreadMultiLock(MultiBase[L], _ContextManagerMixin):
+class ThreadMultiLock[L: ThreadLock](MultiBase[L], _ContextManagerMixin):
     """Several locks that a thread acquires together."""
 
     __slots__ = ()

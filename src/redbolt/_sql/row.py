@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token, new_token
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Row", "RowGrant"]
 
-T = TypeVar("T")
 _MS: Final = 1_000_000
 _BACKOFF_NS: Final = 50 * _MS  # the backoff after a failure
 _REGISTER_WAITER_AFTER_NS: Final = 100 * _MS  # how long a waiter waits before it registers as the next waiter
@@ -108,7 +107,7 @@ class Row:
         """Extend a deadline to exclude the time spent queued while other statements were executed."""
         return max(until_ns, self.database.last_call_ns + self.reply_timeout_ns)
 
-    def retry_until_reply(self, request: Callable[[int], T], at_least_until_ns: int = 0) -> T:
+    def retry_until_reply[T](self, request: Callable[[int], T], at_least_until_ns: int = 0) -> T:
         """Retry ``request(until_ns)`` until it gets a reply or times out."""
         until_ns = max(
             timeout_start_ns(self.database.last_call_ns) + self.reply_timeout_ns, at_least_until_ns
@@ -125,7 +124,7 @@ class Row:
                     raise
                 time.sleep(0.002 if isinstance(error, Conflict) else _BACKOFF_NS / 1e9)
 
-    def query(self, request: Callable[[int], T]) -> T:
+    def query[T](self, request: Callable[[int], T]) -> T:
         """Retry a query as `retry_until_reply` does, but raise the public `NodesUnavailable` on failure."""
         try:
             return self.retry_until_reply(request)
