@@ -3,13 +3,10 @@
 import socket
 import subprocess
 import sys
-import threading
-from unittest import mock
 
 import pytest
 
-from redbolt import NodesUnavailable, zookeeper
-from redbolt._zookeeper.connection import _Handler
+from redbolt import zookeeper
 from tests.support.clients import SLACK
 from tests.support.processes import needs_epoll
 
@@ -63,23 +60,3 @@ def test_outage_blocks_no_other_greenlet_after_a_late_patch(refusing_url, librar
         command, cwd=pytestconfig.rootpath, capture_output=True, text=True, timeout=TIMEOUT
     )
     assert program.stdout == "other greenlets run\n", program.stderr
-
-
-@pytest.mark.slow
-@pytest.mark.gate
-def test_reconnecting_session_does_not_call_a_mock_of_sleep(refusing_url, monkeypatch):
-    attempts = threading.Semaphore(0)
-    create_connection = _Handler.create_connection
-
-    def count_attempt(*arguments, **options):
-        attempts.release()
-        return create_connection(*arguments, **options)
-
-    with pytest.raises(NodesUnavailable):
-        zookeeper.Lock(refusing_url, "chair").acquire(blocking_timeout=0.1)
-
-    with mock.patch("time.sleep") as sleep:
-        monkeypatch.setattr(_Handler, "create_connection", count_attempt)
-        for _ in range(2):  # a whole backoff lies between two attempts
-            assert attempts.acquire(timeout=TIMEOUT)
-    assert sleep.call_count == 0

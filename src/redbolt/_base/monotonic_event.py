@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from contextlib import suppress
-from types import BuiltinFunctionType
 from typing import Final
 
 from redbolt._base import greenlets
@@ -16,11 +14,6 @@ from redbolt._base.system import select
 __all__ = ["MonotonicEvent"]
 
 _POLL_INTERVAL_S: Final = 0.01  # the longest wait without a pipe
-
-# Keep the built-in function, if it is in place: a later mock returns at once, so the waiter would spin.
-_new_poll: Callable[[], greenlets.Poll] = greenlets.blocking_poll
-if type(getattr(select, "poll", None)) is BuiltinFunctionType:
-    _new_poll = select.poll
 
 
 class MonotonicEvent:
@@ -35,7 +28,7 @@ class MonotonicEvent:
 
     def __init__(self) -> None:
         self._is_set = False
-        self._pipe = Pipe(bypasses_os=True)
+        self._pipe = Pipe(is_cooperative=False)
         self._reader: int | None = None
 
     def set(self) -> None:
@@ -49,7 +42,7 @@ class MonotonicEvent:
             with suppress(OSError):  # the process has no descriptor to spare
                 self._reader = self._pipe.open()
 
-        poll = _new_poll()
+        poll = greenlets.blocking_poll()
         if self._reader is not None and self._pipe.is_intact():
             poll.register(self._reader, select.POLLIN)
         else:

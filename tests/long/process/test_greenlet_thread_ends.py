@@ -46,10 +46,3 @@ def test_fork_does_not_wait_for_a_working_thread():
 
 def test_fork_gives_up_on_a_thread_that_never_finishes_ending():
     assert fork_beside_thread("stuck")["exists"]
-
-
-@pytest.mark.parametrize("scenario", ["end_thread_with_mocked_clock", "fork_with_mocked_files"])
-def test_waiting_for_ending_threads_calls_no_mock_of_the_program(scenario):
-    require("gevent")
-    with program("greenlet_thread_ends", scenario) as child:
-        assert json.loads(finish(child)) == 0

@@ -7,7 +7,6 @@ import threading
 import warnings
 import weakref
 from importlib import import_module
-from unittest.mock import patch
 
 import greenlet
 import redis
@@ -110,31 +109,6 @@ def fork_beside_thread(state):
     os.wait()
     may_end.set()
     return result
-
-
-def fork_with_mocked_files():
-    """Return how often a fork after a thread's end has called the mock."""
-    import_module("gevent")
-    halt_threads._END_TIMEOUT_NS = 60 * 10**9
-    thread = background.ForegroundThread(lambda: None, "helper")
-    thread.start()
-    thread.join()
-    with patch("os.path.exists", return_value=False) as exists:
-        if os.fork() == 0:
-            os._exit(0)
-    os.wait()
-    return exists.call_count
-
-
-def end_thread_with_mocked_clock():
-    """Return how often the thread has called the mock."""
-    import_module("gevent")
-    thread = background.ForegroundThread(lambda: None, "helper")
-    callers = []
-    with patch("time.monotonic", side_effect=lambda: callers.append(threading.get_ident()) or 0.0):
-        thread.start()
-        thread.join()
-    return sum(caller != threading.get_ident() for caller in callers)
 
 
 if __name__ == "__main__":
