@@ -5,17 +5,13 @@ from __future__ import annotations
 import socket
 import ssl
 
-from redis.connection import Connection, SSLConnection
+from redis.connection import SSLConnection
 
 __all__ = ["PinnedConnection"]
 
 
 class PinnedConnection(SSLConnection):
     """Trusts ``ssl_ca_data`` instead of the system's CA certificates. redis-py would trust both."""
-
-    def _connect(self) -> ssl.SSLSocket:
-        with Connection._connect(self) as plain:  # type: ignore[no-untyped-call]
-            return self._wrap_socket_with_ssl(plain)  # the TLS socket takes over the file descriptor
 
     def _wrap_socket_with_ssl(self, sock: socket.socket) -> ssl.SSLSocket:
         context = ssl.create_default_context(cadata=self.ca_data)
