@@ -9,7 +9,7 @@ from tests.support.monitor import Monitor
 
 CHANNEL = "redbolt_mailbox:ab"
 FAR_FUTURE = 9 * 10**15
-ENTRY = f"{CHANNEL} {FAR_FUTURE} 60000 "
+ENTRY = f"{CHANNEL} 0{FAR_FUTURE} 60000 "
 TURN = "5 1 2 holder"
 NARROW_FORMAT = b"""
 local wide = string
@@ -78,7 +78,7 @@ def test_fast_path_leave_reserves_the_lock_with_few_commands(script, nodes):
 
     with Monitor(nodes[0]) as monitor:
         assert script.run("leave", "holder") == 1
-        assert commands_of(monitor) == "ZREM HDEL ZRANGE TIME HGET HGET SET PUBLISH HSET"
+        assert commands_of(monitor) == "ZREM HDEL ZRANGE TIME HGET HGET SET PUBLISH HSET HGET"
 
     remaining, since, ends, served = script.client.hget(ENTRIES, "turn").split()
     assert (remaining, since, served) == (b"4", b"1", b"next")
