@@ -31,7 +31,7 @@ def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, r
         with manager_of(scenario, scenario.reused_lock):
             pass
 
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         with Interrupt() as dry_run:
             block()
     points = [point for point in dry_run.seen if is_outside_backends(point)]

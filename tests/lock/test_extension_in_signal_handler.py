@@ -61,7 +61,7 @@ def check_each_point(request, new_lock, check):
         return lock
 
     lock = held_lock("dry run")
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         with Interrupt() as dry_run:
             lock.extend(100)
     lock.release()

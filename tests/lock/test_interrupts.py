@@ -221,7 +221,7 @@ class Interrupt:
     def _enter(self, frame: FrameType, event: str, argument: object) -> Any:
         if not frame.f_code.co_filename.startswith(PACKAGE):
             return None
-        frame.f_trace = self._step  # set first, or Python 3.13+ does not trace the opcodes
+        frame.f_trace = self._step  # set first, or Python does not trace the opcodes
         frame.f_trace_opcodes = True
         return self._step
 
@@ -252,7 +252,7 @@ def interrupt_points(
     max_engine_points: int = 150,
 ) -> list[Instruction]:
     """Return the points at which the call can be interrupted, sampling those inside the pure engine."""
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         lock = prepare()
         with Interrupt() as dry_run:
             operation(lock)
@@ -304,7 +304,7 @@ def test_multi_lock_acquire_interrupted_at_any_instruction_leaves_no_token(
     def make_multi_lock(name: str) -> Any:
         return redbolt.MultiLock(lock_type(valkey.url, f"{name} {at}", 30, engine=engine_kind) for at in "ab")
 
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         lock = make_multi_lock("first")
         with Interrupt() as dry_run:
             lock.acquire()

@@ -113,7 +113,7 @@ def test_released_event_reports_the_total_hold_time(
     if actors.api == "threads":
         one.do(lock.acquire)
     else:
-        one.do(lambda: asyncio.wait_for(lock.acquire(), 10 * SLACK))  # Python 3.11 runs this in a new task
+        one.do(lambda: asyncio.wait_for(lock.acquire(), 10 * SLACK))
     one.do(lock.acquire)
     clock(100)
     one.do(lock.release)

@@ -204,7 +204,7 @@ def test_a_release_is_written_without_the_watchdog(valkey, monkeypatch):
 @pytest.mark.slow
 def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(valkey):
     lock = redbolt.Lock(valkey.url, "name", 600, engine="pure", confirm_release=False, node_timeout=10)
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         assert lock.acquire()
         with Interrupt() as dry_run:
             lock.release()

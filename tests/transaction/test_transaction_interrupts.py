@@ -57,7 +57,7 @@ def threads(engine_kind: str, lock_type: str, valkey: LocalNode) -> GuardedData:
 
 def interrupt_points(call: Callable[[], object], engine_samples: int = 40) -> list[Instruction]:
     """Return a sample of the instructions that a call executes, mostly outside the pure engine."""
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         with Interrupt() as tracer:
             call()
     outside = [point for point in tracer.seen if "_pure" not in point[0].co_filename]

@@ -88,6 +88,6 @@ def test_the_watchdog_sends_pending_undos_before_it_ends(engine_kind: str, valke
 def test_a_fork_after_the_last_lease_causes_no_warning_about_threads(
     engine_kind: str, valkey: LocalNode
 ) -> None:
-    """Python 3.12 and newer warn if a process with several threads forks."""
+    """Python warns if a process with several threads forks."""
     with program("daemons", "forks", url=valkey.url, engine_kind=engine_kind) as process:
         assert json.loads(finish(process)) == []

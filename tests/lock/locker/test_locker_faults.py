@@ -185,7 +185,7 @@ def interrupt_points(
     """Return the instructions at which to interrupt the operation: all outside the pure engine, and a random
     sample inside it.
     """
-    for number in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for number in range(2):  # the first run also fills caches and loads scripts
         key = f"first {number}"
         prepared = prepare(key)
         with Interrupt() as dry_run:

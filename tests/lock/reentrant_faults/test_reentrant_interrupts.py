@@ -39,7 +39,7 @@ def interrupt_points(
     max_engine_points: int = 100,
 ) -> list[Instruction]:
     """Return the points at which the call can be interrupted, sampling those inside the pure engine."""
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         lock = prepare("first")
         with Interrupt() as dry_run:
             operation(lock)
@@ -163,7 +163,7 @@ def test_interrupted_inner_block_keeps_the_outer_holds(lock_server: LockServer) 
         with lock:
             pass
 
-    for _ in range(2):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         with lock, lock, Interrupt() as dry_run:
             inner_block()
     points = [at for at in dry_run.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]

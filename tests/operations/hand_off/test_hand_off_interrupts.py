@@ -213,7 +213,7 @@ def test_waiter_gets_the_lock_if_the_release_is_interrupted_at_any_instruction(
         waiters.join(0)
         return lock, waiters
 
-    for _ in range(2):  # Python 3.12+ traces a function only from its second call on
+    for _ in range(2):  # the first run also fills caches and loads scripts
         lock, waiters = prepare("first")
         with Interrupt() as dry_run:
             lock.release()

@@ -359,7 +359,7 @@ def test_fast_path_interrupted_at_any_instruction_leaves_no_token_or_ticket(engi
         entered.__exit__(None, None, None)
         return dry_run.seen
 
-    for _ in range(3):  # Python 3.12+ traces opcodes from the second call of a function on
+    for _ in range(3):  # the first run also fills caches and loads scripts
         points = run_uninterrupted()
     assert (len(hot_lock.tickets), len(hot_lock.wait_loops)) == (1, 0)
 

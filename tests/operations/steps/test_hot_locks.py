@@ -68,7 +68,7 @@ def test_contended_acquire_and_release_stay_within_the_python_call_budget(
             raw(url, "ZADD", contender.keys[0], 2**60, "next")
         raw(valkey, "DEL", *contender.keys)
         assert "Ticket.leave" in names
-        counts.append(len(names) - names.count("_BoundExit.__self__"))  # only Python 3.14 makes these calls
+        counts.append(len(names) - names.count("_BoundExit.__self__"))  # `with` makes these calls
     assert min(counts) <= 49, " ".join(names)
 
 

@@ -101,7 +101,7 @@ def test_sync_usage_stays_within_its_python_call_budget(valkeys, usage_name, mon
         for number in range(5):  # take the best of five runs, because connecting and finalizers add calls
             with python_calls() as names:
                 usage(f"{usage_name}:{number}")
-            # From Python 3.14 on, this property replaces an attribute of the built-in bound method.
+            # This property replaces an attribute of the built-in bound method.
             counted.append([name for name in names if name != "_BoundExit.__self__"])
     fewest = min(counted, key=len)
     assert 0 < len(fewest) <= max_calls, " ".join(fewest)

@@ -172,7 +172,7 @@ def test_block_entry_or_exit_interrupted_at_any_instruction_leaves_no_key(lock_t
         lock.__enter__()
         return lock, partial(lock.__exit__, None, None, None)
 
-    for number in (-2, -1):  # Python 3.12+ traces opcodes from the second call of a function on
+    for number in (-2, -1):  # the first run also fills caches and loads scripts
         lock, operation = prepare(number)
         with Interrupt() as dry_run:
             operation()

@@ -94,7 +94,7 @@ async def _by_wait_for(call: Call, trigger: CancelTrigger) -> Outcome:
         return Outcome(False)
     finally:
         if not by_time and trigger.has_fired:
-            task.uncancel()  # on Python 3.11, wait_for swallows the cancellation if the call is done
+            task.uncancel()
 
 
 async def _by_group(call: Call, trigger: CancelTrigger) -> Outcome:
