@@ -1,1 +1,1 @@
-"""The public API of redbolt and of its repository, in a form that can be recorded and compared."""
+"""The API that the user manual shows, in a form that can be recorded and compared."""
