@@ -24,7 +24,7 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
-__all__ = ["ROOT", "Block", "Runner", "block_with", "blocks"]
+__all__ = ["ROOT", "Block", "Runner", "block_with", "blocks", "blocks_in"]
 
 ROOT = Path(__file__).parents[2]
 CODE_FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -47,7 +47,11 @@ class Block(NamedTuple):
 
 def blocks(page: str) -> Iterator[Block]:
     """All code blocks of a page; its path is relative to the root of the repository."""
-    text = (ROOT / page).read_text()
+    return blocks_in(page, (ROOT / page).read_text())
+
+
+def blocks_in(page: str, text: str) -> Iterator[Block]:
+    """All code blocks in the text of a page."""
     for found in CODE_FENCE.finditer(text):
         yield Block(page, text.count("\n", 0, found.start()) + 1, found[1], found[2])
 
