@@ -6,12 +6,15 @@ import io
 import sys
 
 from redbolt._base.extras import missing_extra
+from redbolt._base.versions import outdated_reason
 
 __all__ = ["main"]
 
 
 def main() -> None:
     """Run the command with the arguments of this process."""
+    if reason := outdated_reason("click"):
+        sys.exit(reason)
     try:
         from redbolt._cli.commands import cli
     except ModuleNotFoundError as error:

@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
+from redbolt._base.versions import require_version
 from redbolt._clients.client_types import is_database
 from redbolt._clients.url_typos import parse_or_explain
 from redbolt._sql import django_connector, sqlalchemy_connector
@@ -172,10 +173,13 @@ def _split_schema(url: str) -> tuple[str, str | None]:
 
 
 def _from_engine(engine: AlchemyEngine, schema: str | None) -> Address:
+    require_version("sqlalchemy")
     kind = _kind_of(engine.dialect.name)
     if not sqlalchemy_connector.can_connect(engine):
         return _from_url(engine.url.render_as_string(hide_password=False), schema)
 
+    # SQLAlchemy wraps an asyncio driver in an object that is not a module.
+    require_version(getattr(engine.dialect.dbapi, "__name__", engine.driver))
     settings = sqlalchemy_connector.settings_from_url(engine.url)
     if kind == "mysql":
         settings.setdefault("port", 3306)
@@ -229,8 +233,10 @@ class _DjangoAddressResolver:
     """Returns a Django connection's current address. Django's test runner changes the settings in place."""
 
     def __init__(self, database: DjangoConnection, schema: str | None) -> None:
+        require_version("django")
         self._wrapper, self._settings_id = django_connector.unwrap(database)
         self._kind = _kind_of(self._wrapper.vendor)
+        require_version(self._wrapper.Database.__name__)
         self._schema = schema
         self._latest = self._read()
 

@@ -102,6 +102,7 @@ class AlchemyDialectHooks(Protocol):
 class AlchemyDialect(Protocol):
     name: str
     is_async: bool
+    dbapi: object
     dispatch: AlchemyDialectHooks
 
     def create_connect_args(self, url: AlchemyUrl) -> tuple[object, Mapping[str, object]]: ...

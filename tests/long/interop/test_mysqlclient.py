@@ -15,7 +15,7 @@ from tests.support.tls_databases import UNCERTIFIED, tls_mariadb  # noqa: F401
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 
-PACKAGES = "mysqlclient>=2.2", "django-db-connection-pool>=1.2.6", "sqlparams"
+PACKAGES = "mysqlclient>=2.3", "django-db-connection-pool>=1.2.6", "sqlparams>=6.2"
 ENGINES = "django.db.backends.mysql", "dj_db_conn_pool.backends.mysql"
 
 

@@ -12,11 +12,14 @@ from __future__ import annotations
 from typing import Final
 
 from redbolt._base.extras import missing_extra
+from redbolt._base.versions import require_version
 
 try:
     import pymysql  # noqa: F401
 except ModuleNotFoundError:
     raise missing_extra("a lock on MySQL", "pymysql", '"PyMySQL[rsa]"') from None
+else:
+    require_version("pymysql")
 
 from redbolt._sql.mysql.connection import Connection
 from redbolt._sql.mysql.connector import read_settings, read_url

@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from typing import Final
 
 from redbolt._base.extras import missing_extra
+from redbolt._base.versions import require_version
 
 try:
     import psycopg  # noqa: F401
@@ -24,6 +25,8 @@ except ImportError:  # also raised if psycopg cannot find libpq
         )
         _error.msg = _error.args[0]
     raise _error from None
+else:
+    require_version("psycopg")
 
 from redbolt._sql.postgresql.connection import Connection
 from redbolt._sql.postgresql.connector import read_settings, read_url

@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 
 from redis import exceptions
 
+from redbolt._base.versions import require_version
+
 __all__ = ["REDIS", "SCRIPT_MODULES", "Library", "installed_libraries", "library_for", "library_lock_class"]
 
 
@@ -71,6 +73,7 @@ def _library_of(cls: type, for_asyncio: bool) -> Library | None:
         if name in ("redis", "valkey") and hasattr(base, "register_script"):
             if (".asyncio." in f"{base.__module__}.") != for_asyncio:
                 return None
+            require_version(name)
             return REDIS if name == "redis" else _valkey_library()
     return None
 
