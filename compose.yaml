@@ -10,7 +10,7 @@
 name: redbolt
 
 x-valkey: &valkey
-  image: valkey/valkey:9.1
+  image: valkey/valkey:9.2
   network_mode: host
   restart: unless-stopped
 
