@@ -16,10 +16,13 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
           fetch-depth: 0 # the tests check out earlier releases from the git history
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
+        with:
+          python-version: "3.15"
       - id: list
         run: echo "names=$(python3 -m tests.long --list)" >>"$GITHUB_OUTPUT"
 
@@ -34,10 +37,14 @@ jobs:
     env:
       STAGE: ${{ matrix.stage }}
     steps:
-      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
           fetch-depth: 0 # the tests check out earlier releases from the git history
+      - if: matrix.stage == 'free-threads' # provides python3.15t
+        uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
+        with:
+          python-version: "3.15t"
       - name: Install Python, GCC, Java, Maven and Node
         run: |
           .ci/toolchain "$HOME/toolchain"
@@ -61,7 +68,7 @@ jobs:
     env:
       IMAGE: ${{ matrix.image }}
     steps:
-      - uses: actions/checkout@8e8c483db84b4bee98b60c0593521ed34d9990e8 # v6.0.1
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
           fetch-depth: 0 # the tests check out earlier releases from the git history
@@ -78,3 +85,25 @@ jobs:
       - name: Let the tests create network namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: make test-long ARGS="cases timing" OPTIONS="-k redis-"
+
+  windows: # Redis has no build for Windows, so the servers run in WSL
+    runs-on: windows-2025
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
+        with:
+          python-version: "3.15"
+      - name: Install Redis in WSL
+        run: |
+          wsl --install Ubuntu-24.04 --web-download --no-launch
+          wsl --user root -- apt-get update -q
+          wsl --user root -- apt-get install -q -y redis-server
+      - run: python -m pip install --group installed ".[cli,cron,embedded]"
+      - run: python -m tests.long.windows

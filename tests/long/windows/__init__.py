@@ -1,1 +1,1 @@
-"""The pure engine on Windows, tested under Wine."""
+"""The pure engine on Windows. Only the GitHub workflow ``long`` runs these tests."""

@@ -1,65 +1,49 @@
-"""Install redbolt into a Python for Windows, and run ``checks.py`` there, under Wine, with servers on Linux.
+"""Run ``checks.py`` on Windows, against the installed redbolt, with Redis servers in WSL.
 
     python -m tests.long.windows [arguments for pytest]
 
-Needs wine, and micromamba to fetch that Python from conda-forge. Everything is in a temporary folder.
+The default distribution of WSL needs ``redis-server``.
 """
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from redbolt.local import LocalNodes
+import redis
+from redis.backoff import ConstantBackoff
+from redis.retry import Retry
 
-ROOT = Path(__file__).parents[3]
-PIP = sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"
-PACKAGES = "pip", "pytest", "pytest-timeout", "colorama", "redis==8.2.1", "click", "cronsim", "tzdata"
-# Debian's Wine 8 lacks functions that Python 3.14 calls.
-FOR_WINDOWS = "--only-binary=:all:", "--platform=win_amd64", "--python-version=3.11"
-
-
-def run(*command: str | Path) -> None:
-    # Use a pipe: under Wine, Python fails to start with some kinds of standard stream.
-    result = subprocess.run(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=600
-    )
-    if result.returncode or "pytest" in command[:4]:
-        sys.stdout.buffer.write(result.stdout)
-    result.check_returncode()
+PORTS = 7001, 7002, 7003
+CHECKS = Path(__file__).with_name("checks.py")
 
 
-def main() -> None:
-    if missing := [program for program in ("wine", "micromamba") if not shutil.which(program)]:
-        sys.exit(f"the tests for Windows need {' and '.join(missing)}")
-    with tempfile.TemporaryDirectory() as folder, LocalNodes(3) as nodes:
-        os.chdir(folder)
-        shutil.copytree(ROOT / "src/redbolt", "source/src/redbolt", ignore=shutil.ignore_patterns("*.so"))
-        for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-            shutil.copy(ROOT / name, "source")
-        shutil.copy(ROOT / "tests/long/windows/checks.py", ".")
-        conda = "--quiet", "--yes", "--platform=win-64", "--channel=conda-forge"
-        run("micromamba", "create", *conda, f"--prefix={folder}/python", "python=3.11")
-        # Remove the Linux-style `lib` folder, which would hide `Lib` under Wine.
-        shutil.rmtree("python/lib", ignore_errors=True)
-        run(*PIP, "install", *FOR_WINDOWS, "--no-compile", "--target=python/Lib/site-packages", *PACKAGES)
-        run(*PIP, "download", *FOR_WINDOWS, "--dest=wheels", "setuptools", "Cython", "pip")
-        for name in [name for name in os.environ if name.startswith(("PIP_", "PYTHON", "REDBOLT_"))]:
-            del os.environ[name]
-        os.environ.update(WINEPREFIX=f"{folder}/wine", WINEDEBUG="-all", WINEDLLOVERRIDES="mscoree,mshtml=")
-        os.environ["SERVERS"] = " ".join(node.url for node in nodes)
-        python = "wine", "python/python.exe", "-m"
+@contextmanager
+def server(port: int) -> Iterator[str]:
+    """Run a server, and yield its URL once it answers. WSL forwards the port to Windows."""
+    options = "--port", str(port), "--bind", "127.0.0.1"
+    command = "wsl", "--user", "root", "--cd", "/tmp", "--exec", "redis-server", *options
+    client = redis.Redis("127.0.0.1", port, retry=Retry(ConstantBackoff(0.5), retries=120))
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL), client:
+        client.ping()
         try:
-            run("wine", "wineboot", "--init")
-            run(*python, "pip", "install", "--no-index", "--find-links=wheels", "./source[cli,cron,embedded]")
-            run(*python, "pytest", "-q", "-Werror", "--timeout=120", "checks.py", *sys.argv[1:])
+            yield f"redis://127.0.0.1:{port}"
         finally:
-            subprocess.run(["wineserver", "--kill"])  # stops only the processes of this WINEPREFIX
+            client.set_retry(Retry(ConstantBackoff(0), retries=0))  # SHUTDOWN closes the connection
+            client.shutdown(nosave=True)
+
+
+def main() -> int:
+    with ExitStack() as servers:
+        urls = [servers.enter_context(server(port)) for port in PORTS]
+        # The suite's conftest.py needs POSIX.
+        command = sys.executable, "-m", "pytest", "--noconftest", "--timeout=120", CHECKS, *sys.argv[1:]
+        return subprocess.call(command, cwd=CHECKS.parent, env=os.environ | {"SERVERS": " ".join(urls)})
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

@@ -99,11 +99,11 @@ def test_refused_connection_is_reported_in_the_error_message():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         url = f"redis://127.0.0.1:{closed.getsockname()[1]}"
-        with pytest.raises(redbolt.NodesUnavailable, match="Connection refused"):
+        with pytest.raises(redbolt.NodesUnavailable, match="refused"):
             redbolt.Lock(url, "lock", **LONG_TIMEOUT).acquire(blocking=False)
-        with pytest.raises(redis.ConnectionError, match=r"Error 10061 connecting to .* Connection refused"):
+        with pytest.raises(redis.ConnectionError, match=r"Error 10061 connecting to .*refused"):
             CompatLock(redis.Redis.from_url(url), "lock").acquire()
-        with pytest.raises(redbolt.NodesUnavailable, match="Connection refused"):
+        with pytest.raises(redbolt.NodesUnavailable, match="refused"):
             asyncio.run(redbolt.asyncio.Lock(url, "lock", **LONG_TIMEOUT).acquire(blocking=False))
 
 
