@@ -130,7 +130,8 @@ def test_async_methods_return_the_same_types(pair: Pair) -> None:
         async_member, sync_member = getattr(async_class, name), getattr(sync_class, name)
         assert awaited_type(sync_member) is NOT_AWAITABLE
         if name in awaited_names:
-            assert awaited_type(async_member) == return_type(sync_member), name
+            # Compare the texts, since each method has type parameters of its own.
+            assert str(awaited_type(async_member)) == str(return_type(sync_member)), name
         elif name == "resume":  # returns a sync or an async context manager; both yield the lock
             assert (
                 typing.get_args(return_type(async_member))

@@ -96,7 +96,7 @@ def in_a_hot_queue(scene):
     front = scene.enter_context(QueueFront(scene.option.primary.url, scene.option.key))
     earlier, caller = scene.lock(plain=True), scene.actors.new()
     for _ in range(2):
-        front.fill_queue(zeros="")
+        front.fill_queue(invites=False)
         acquired = caller.start(lambda: earlier.acquire(blocking_timeout=PATIENCE))
         front.await_waiter()
         front.release("holder")

@@ -18,6 +18,7 @@ class QueueFront:
         self.name = name
         self.tickets, self.entries = keys_of_queue(name.encode())
         self.wake_up_keys = wake_up_keys_of(name.encode())
+        self.actions = {}  # for each ticket that does not simply leave, its action in the queue's script
         self.client = redis.Redis.from_url(url)
         self._subscription = self.client.pubsub()
         self._subscription.subscribe(CHANNEL)
@@ -30,8 +31,12 @@ class QueueFront:
         self._subscription.close()
         self.client.close()
 
-    def fill_queue(self, turns_left=10, zeros="0"):
-        """Create both tickets. ``zeros`` prefixes the deadline in their queue entries; see ``queue.lua``."""
+    def fill_queue(self, turns_left=10, zeros="0", invites=True):
+        """Create both tickets. ``zeros`` prefixes the deadline in their queue entries; see ``queue.lua``.
+
+        Unless ``invites`` is set, the holder quits, which invites no waiter to pipeline its acquire.
+        """
+        self.actions = {} if invites else {"holder": "quit"}
         now = self.client.time()[0] * 10**6
         queue_entry = f"{CHANNEL} {zeros}{now + 10**8} 600 "
         turn = f"{turns_left} {now + 10**8} {now + 10**8} holder"
@@ -58,7 +63,9 @@ class QueueFront:
     def release(self, ticket, client=None):
         keys = self.name, self.tickets, self.entries, *self.wake_up_keys
         with (client or self.client).pipeline(transaction=False) as packet:
-            packet.delete(self.name).eval(QUEUE_LEAVE.variants[-1][1], 5, *keys, "leave", ticket).execute()
+            packet.delete(self.name)
+            packet.eval(QUEUE_LEAVE.variants[-1][1], 5, *keys, self.actions.get(ticket, "leave"), ticket)
+            packet.execute()
 
     def pop_count(self):
         """How many blocking pops on a wake-up key the server has received."""

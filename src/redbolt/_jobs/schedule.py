@@ -6,7 +6,6 @@ from datetime import tzinfo
 
 from redbolt._base.arguments import Seconds, milliseconds, seconds
 from redbolt._operations.once import Period, Schedule
-lazy from redbolt._jobs.cron import Cron  # needs the "cron" extra
 
 __all__ = ["schedule_of"]
 
@@ -17,6 +16,8 @@ def schedule_of(
     """Validate the scheduling arguments of `redbolt.once`, and return the schedule."""
     least_ms = int(seconds(at_least, "at_least", zero=True) * 1000)
     if cron is not None and every is None:
+        from redbolt._jobs.cron import Cron  # imported lazily, as it needs the "cron" extra
+
         return Cron(cron, tz, least_ms)
     if cron is not None or every is None:
         raise TypeError("a job needs exactly one of cron and every, such as cron='0 2 * * *' or every='24h'")

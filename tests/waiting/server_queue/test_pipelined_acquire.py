@@ -60,7 +60,7 @@ def hot_lock(front, url, engine_kind, **options):
     """A lock that has been queued before, so its next acquire takes the contended fast path."""
     lock = redbolt.Lock(url, NAME, engine=engine_kind, thread_local=False, **options)
     for _ in range(2):  # the warm-up also detects which commands the server supports
-        waiter = start_next_waiter(front, lock.acquire, zeros="")
+        waiter = start_next_waiter(front, lock.acquire, invites=False)
         front.release("successor")
         assert waiter.result()
         lock.release()
@@ -190,7 +190,7 @@ def test_timed_out_pipelined_acquire_logs_nothing_and_is_not_retried(
 @pytest.mark.parametrize(
     ("options", "queue_options"),
     [
-        pytest.param({}, {"zeros": ""}, id="behind an earlier version"),
+        pytest.param({}, {"invites": False}, id="behind a holder that quits"),
         pytest.param({}, {"turns_left": 1}, id="before a free turn"),
         pytest.param({"timeout": 2.9}, {}, id="short lease"),
         pytest.param({"node_timeout": 0.9}, {}, id="short node timeout"),
@@ -384,12 +384,12 @@ def blocked_process(valkey, engine_kind):
     command = [sys.executable, "-c", WAITER, valkey.url, NAME, engine_kind]
     with QueueFront(valkey.url, NAME) as front, Popen(command, stdin=PIPE, stdout=PIPE, text=True) as process:
         try:
-            for zeros in ("", "", "0"):
-                front.fill_queue(zeros=zeros)
+            for invites in (False, False, True):
+                front.fill_queue(invites=invites)
                 print(file=process.stdin, flush=True)
                 front.await_waiter()
                 front.release("holder")
-                if not zeros:
+                if not invites:
                     front.release("successor")
                     process.stdout.readline()
                     eventually(lambda: not front.client.exists(front.tickets))
