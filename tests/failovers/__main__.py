@@ -55,7 +55,7 @@ def main() -> int:
     parser.add_argument("seeds", nargs="*", type=seed_range, help="such as 7 or 201-400; default: 1-200")
     parser.add_argument(
         "--release",
-        help="run the workers on this release or commit, such as 0.9.0, or on a `src` folder (absolute path)",
+        help="run the workers on this commit or tag, or on a `src` folder (absolute path)",
     )
     parser.add_argument(
         "--at-once",

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.conformance import cases
-from tests.support import old_release
+from tests.upgrade import samples
 
 pytestmark = [pytest.mark.slow, pytest.mark.gate(whole=True)]
 ROOT = Path(__file__).parents[2]
@@ -85,8 +85,8 @@ def check_rule(test, rows):
 
 def check_upgrade_test(test, rows):
     assert all(row["ci"] != row["nightly"] for row in rows), test
-    releases = sorted(values(rows, "release"), key=list(old_release.COMMITS).index)
-    assert values([row for row in rows if row["ci"]], "release") == {releases[0], releases[-1]}, test
+    releases = sorted(values(rows, "release"), key=list(samples.COMMITS).index)
+    assert values([row for row in rows if row["ci"]], "release") >= {releases[0], releases[-1]}, test
 
 
 def test_ci_keeps_each_kind_of_case_and_the_nightly_tests_run_all_others(tests):

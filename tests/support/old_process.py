@@ -1,6 +1,6 @@
-"""Runs an earlier release in another process, and gives the test proxies for its objects.
+"""Runs the last release in another process, and gives the test proxies for its objects.
 
-with OldProcess("0.1.0-4") as old:
+with OldProcess() as old:
     stock = old.create("redbolt.Stock", url)
     stock.add({"chair": 2})
 
@@ -23,16 +23,11 @@ CALL_TIMEOUT = 60  # seconds
 class OldProcess:
     """Runs the process for the duration of a ``with`` block."""
 
-    def __init__(self, release):
-        self._release = release
-
     def __enter__(self):
-        source = old_release.source(self._release)
+        source = old_release.source()
         self._connection, child_end = Pipe()
         with child_end:
-            self._process = old_release.start(
-                "-m", __name__, source, release=self._release, stdin=child_end.fileno()
-            )
+            self._process = old_release.start("-m", __name__, source, stdin=child_end.fileno())
         return self
 
     def __exit__(self, *error):
@@ -50,7 +45,9 @@ class OldProcess:
     def _ask(self, operation, /, *arguments, **options):
         self._connection.send((operation, arguments, options))
         if not self._connection.poll(CALL_TIMEOUT):
-            raise TimeoutError(f"the process of {self._release} does not answer: {operation}{arguments}")
+            raise TimeoutError(
+                f"the process of {old_release.VERSION} does not answer: {operation}{arguments}"
+            )
 
         value, error = self._connection.recv()
         if error is not None:

@@ -1,7 +1,7 @@
 """The objects that earlier releases can pickle, each as the expression that creates it.
 
-A pickle contains the address of its server, so the release makes the pickles during the test run:
-``python -m tests.upgrade.surface.pickles URL EXPRESSION ...`` writes a pickled dictionary of them.
+``python -m tests.upgrade.samples.objects URL EXPRESSION ...`` writes a pickled dictionary of their pickles.
+The samples are stored by expression, so do not edit one.
 """
 
 import pickle
@@ -113,6 +113,13 @@ UNCONNECTED = [
     *(each.replace("url", "f'zookeeper://{host}:{port}'") for each in ON_ZOOKEEPER),
 ]
 """Locks on server types that the test does not start. Unpickling them needs no connection."""
+OVER_TLS = [
+    *in_both_apis("Lock(url + '?ssl_cert_reqs=none', 'name')"),
+    "redbolt.Lock(url + '?ssl_cert_reqs=none&ssl_exclude_verify_flags=VERIFY_X509_STRICT', 'name')",
+    "redbolt.Lock(redis.Redis(host, port, ssl=True, ssl_cert_reqs='none'), 'name')",
+    "redbolt.asyncio.Lock(redis.asyncio.Redis(host=host, port=port, ssl=True, ssl_cert_reqs='none'), 'name')",
+]
+"""Locks whose pickles contain the connection options of the installed redis-py."""
 VALUES = [
     "redbolt.Node.from_url(url)",
     "redbolt.Retry(3, 0.5)",
@@ -157,18 +164,19 @@ ERRORS = [
     "changed(redbolt.OrderEnded('message', 'name'), state='expired')",
     "changed(redbolt.RateLimited('message', 'name'), retry_after=1.5)",
 ]  # fmt: skip
+SERVER_FULL = "redbolt.errors._ServerFull('message', 'name')"
 VALKEY_ERROR = "raised_by(redbolt.Lock(valkey.from_url(url), 'name').release)"
 VALKEY_STOCK_ERROR = "raised_by(redbolt.Stock(valkey.from_url(url), node_timeout=5).take, {'chair': 2})"
 ON_ONE_NODE = [
     *LOCKS, *READ_WRITE_LOCKS, *READ_LOCKS, *LATCHES, *PLAIN_SEMAPHORES, *LOCKERS, *SERVERS, *UNCONNECTED,
     *ZOOKEEPER_SERVERS, *ZOOKEEPER_READ_WRITE_LOCKS, *VALUES, HOLDER, LOST, *UNSTARTED, *ERRORS, VALKEY_ERROR,
-    *STOCKS, *DEFAULT_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR,
+    *STOCKS, *DEFAULT_STOCKS, *RATE_LIMITERS, *LIMITERS_WITH_QUOTAS, VALKEY_STOCK_ERROR, SERVER_FULL,
 ]  # fmt: skip
 
 NEW_IN_0_6_0 = ("confirm_reentry=",)
 NEW_IN_0_5_0 = ("verify_flags=", "'b', blocking=", *NEW_IN_0_6_0)
 NEW_IN_0_4_0 = ("max_hold=20", "min_other_sentinels=", *NEW_IN_0_5_0)
-NEW_IN_0_3_0 = ("confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_0_4_0)
+NEW_IN_0_3_0 = ("_ServerFull", "confirm_release=", "1, thread_local=", "Counts(waiting=", *NEW_IN_0_4_0)
 NEW_IN_0_2_0 = (
     "Call(", "CallCounts(", "Count(", "Order(", "quotas=", "remaining=", "schema=", *NEW_IN_0_3_0,
 )  # fmt: skip
@@ -246,6 +254,6 @@ def create(expression, url):
 
 
 if __name__ == "__main__":
-    from tests.upgrade.surface.pickles import create  # so that no pickle names a function of __main__
+    from tests.upgrade.samples.objects import create  # so that no pickle names a function of __main__
 
     pickle.dump({each: pickle.dumps(create(each, sys.argv[1])) for each in sys.argv[2:]}, sys.stdout.buffer)
