@@ -30,7 +30,6 @@ def test_a_missing_extra_names_its_packages(extra: str) -> None:
     code = f"import os, sys; os.environ['PATH'] = ''; sys.modules[{module!r}] = None; {use}"
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     packages = " ".join(re.split("[<>=;]", one)[0] for one in PROJECT["optional-dependencies"][extra])
-    lines = run.stderr.replace('"', "").splitlines()
-    *_, last_line = (line for line in lines if not line.startswith("lazy import of"))  # a note by Python
+    last_line = run.stderr.replace('"', "").splitlines()[-1]
     message = last_line.partition(". Did you mean")[0]  # Python 3.15 may append a similar module's name
     assert message.endswith(f" needs the module {module}: run `pip install {packages}`")
