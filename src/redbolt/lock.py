@@ -93,10 +93,12 @@ class Lock(SyncLock):
             still have the key. None (the default): a restarted server can grant locks immediately.
         fence: whether each holder gets a strictly increasing fencing token; see the `fence` property.
             Disables hand-offs. Default False.
-        replicas: number of replicas that must acknowledge an acquire, so that the lock survives a failover to
-            one of them. With fewer acknowledgements, the lock is not acquired. The replicas also acknowledge
-            transaction writes. Disables hand-offs. Default 0.
-        replica_timeout: seconds to wait for the replicas. Default 0.1, or 2 with ``replica_fsync``.
+        replicas: how many replicas must confirm an acquire, extension, renewal or transaction, so that
+            it survives a failover. None (the default): all that are online, on a single server. A replica
+            that dies then delays calls for about two seconds. 0: none. With a higher number, the call fails
+            if fewer confirm it, and hand-offs are disabled.
+        replica_timeout: seconds to wait for that number of replicas. Default 0.1, or 2 with
+            ``replica_fsync``.
         replica_fsync: whether the replicas must also have written the change to disk. Needs Redis or Valkey
             7.2. Default False.
 

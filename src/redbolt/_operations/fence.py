@@ -15,7 +15,6 @@ commands that follow still increment the counter, and a new counter starts at th
 from __future__ import annotations
 
 import time
-from functools import partial
 from typing import Final, cast
 
 from redbolt._base.log import warn_once
@@ -119,7 +118,13 @@ def increment_fence_again(
     Raises:
         LockLost, NodesUnavailable, SetupError: the server does not confirm the lock.
     """
-    votes = yield from retry_while_redirected(engine, spec, is_owner, partial(spec.votes, engine))
+
+    def new_votes() -> Votes:
+        votes = spec.votes(engine)
+        votes.await_replicas(True)  # the pipelined commands write the counter
+        return votes
+
+    votes = yield from retry_while_redirected(engine, spec, is_owner, new_votes)
     if not lease.held:  # the lease has ended, so a later holder may already have a lower fence
         return
     if votes.verdict == UNDECIDED:

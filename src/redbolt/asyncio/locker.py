@@ -18,7 +18,7 @@ class Locker(Keys):
     Args:
         client: the server or cluster (a URL, a client, a `Node`), or a sequence of servers of which a
             majority must agree, as for `RedLock`.
-        prefix, node_timeout, engine, restart_grace: as for `redbolt.Locker`.
+        prefix, node_timeout, engine, restart_grace, replicas: as for `redbolt.Locker`.
 
     Raises:
         ValueError, TypeError: an argument is invalid; nothing is sent.
