@@ -1,0 +1,163 @@
+"""Behind Sentinel: a failover during the wait for a replica, and sentinels that cannot be reached."""
+
+from contextlib import ExitStack
+from uuid import uuid4
+
+import pytest
+
+import redbolt
+from tests.replicas.calls import LOCK_KINDS, SingleAttempt
+from tests.support.clients import eventually, raw
+from tests.support.scripted_sentinels import ScriptedSentinel
+
+
+class Sentinels(list):
+    """Three scripted sentinels that name the primary's proxy."""
+
+    def __init__(self, primary, stack):
+        service = uuid4().hex
+        super().__init__(stack.enter_context(ScriptedSentinel(service, primary.proxy)) for _ in range(3))
+        hosts = ",".join(f"{each.host}:{each.port}" for each in self)
+        self.url = f"sentinel://{hosts}/{service}?sentinel_socket_timeout=30"
+
+    def wait_for_listeners(self):
+        eventually(lambda: all(each.subscriptions() for each in self))
+
+    def promote(self, replica):
+        replica.promote()
+        for each in self:
+            each.fail_over(replica.server)
+
+
+@pytest.fixture
+def sentinels(primary):
+    with ExitStack() as stack:
+        yield Sentinels(primary, stack)
+        redbolt.close()
+
+
+def warm_attempt(actors, kind, sentinels, replica):
+    attempt = SingleAttempt(actors, kind, sentinels.url)
+    attempt.warm_up()
+    sentinels.wait_for_listeners()
+    eventually(lambda: not raw(replica.server, "EXISTS", *attempt.keys))
+    return attempt
+
+
+@pytest.mark.parametrize("kind", LOCK_KINDS)
+def test_attempt_that_the_promoted_replica_lacks_is_repeated_there(primary, replica, sentinels, actors, kind):
+    attempt = warm_attempt(actors, kind, sentinels, replica)
+    replica.hold()
+
+    with primary.on_stall(lambda: sentinels.promote(replica)):
+        assert attempt.acquire()
+    assert attempt.is_held_on(replica.server)
+    attempt.release()
+
+
+@pytest.mark.parametrize("kind", LOCK_KINDS)
+def test_attempt_that_the_promoted_replica_has_is_undone_there_and_repeated(
+    primary, replica, sentinels, actors, kind
+):
+    attempt = warm_attempt(actors, kind, sentinels, replica)
+    replica.hold("up")
+
+    def promote_with_the_write():
+        eventually(lambda: raw(replica.server, "EXISTS", *attempt.keys))
+        sentinels.promote(replica)
+
+    with primary.on_stall(promote_with_the_write):
+        assert attempt.acquire()
+    assert attempt.is_held_on(replica.server)
+    attempt.release()
+    assert not raw(replica.server, "EXISTS", *attempt.keys)
+
+
+@pytest.mark.parametrize("kind", LOCK_KINDS)
+def test_attempt_is_refused_if_the_new_primary_has_another_holder(primary, replica, sentinels, actors, kind):
+    attempt = warm_attempt(actors, kind, sentinels, replica)
+    replica.hold()
+
+    def promote_with_another_holder():
+        replica.promote()
+        raw(replica.server, "SET", "a", "other")
+        sentinels.promote(replica)
+
+    with primary.on_stall(promote_with_another_holder):
+        assert not attempt.acquire()
+    assert raw(replica.server, "GET", "a") == b"other"
+
+
+@pytest.mark.parametrize("held", ["both", "up"], ids=["lacks_it", "has_it"])
+def test_sale_is_made_once_on_the_promoted_replica(primary, replica, sentinels, new, held):
+    stock = new("Stock", url=sentinels.url)
+    stock.set({"apple": 10})
+    sentinels.wait_for_listeners()
+    replica.hold(held)
+
+    with primary.on_stall(lambda: sentinels.promote(replica)):
+        stock.take({"apple": 1})
+    assert new("Stock", url=replica.server.url).available("apple") == 9
+
+
+def test_first_count_is_one_higher_during_a_failover(primary, replica, sentinels, actors):
+    """The replica has left already, so the primary reports none."""
+    replica.promote()
+    eventually(lambda: not replica.state())
+    for each in sentinels:
+        each.flags = "master,failover_in_progress"
+
+    def finish_failover():
+        for each in sentinels:
+            each.flags = "master"
+        sentinels.promote(replica)
+
+    attempt = SingleAttempt(actors, "Lock", sentinels.url)
+    with primary.on_stall(finish_failover):
+        assert attempt.acquire()
+    assert attempt.is_held_on(replica.server)
+    attempt.release()
+
+
+def test_one_replica_is_assumed_if_the_count_is_refused(primary, replica, sentinels, actors):
+    primary.proxy.count_error = "NOPERM this user has no permissions to run the 'eval' command"
+    with primary.expect_wait(replica):
+        SingleAttempt(actors, "Lock", sentinels.url).warm_up()
+
+
+def silence(sentinels):
+    for each in sentinels:
+        each.may_reply.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_call_goes_on_without_a_replica_if_most_sentinels_name_the_primary(
+    primary, replica, sentinels, actors, clock
+):
+    attempt = warm_attempt(actors, "Lock", sentinels, replica)
+    silence(sentinels[2:])
+    replica.kill()
+
+    with primary.on_stall(lambda: clock(2)):
+        assert attempt.acquire()
+    attempt.release()
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_call_fails_without_a_replica_if_most_sentinels_are_silent(
+    primary, replica, sentinels, actors, clock
+):
+    attempt = warm_attempt(actors, "Lock", sentinels, replica)
+    silence(sentinels[1:])
+    replica.kill()
+
+    def pass_the_stall():
+        clock(2)
+        sentinels[0].wait_until_heard()
+        clock(2.5)
+
+    with primary.on_stall(pass_the_stall), pytest.raises(redbolt.NodesUnavailable, match="0 of 1 replicas"):
+        attempt.acquire()
+    eventually(lambda: not primary.ask("EXISTS", "a"))
