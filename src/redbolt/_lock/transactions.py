@@ -81,8 +81,8 @@ class SyncTransactions:
             TransactionConflict: the block read and wrote a key, and that key was changed meanwhile; nothing
                 was written.
             TransactionError: the server refused the data; nothing was written.
-            ReleaseUnconfirmed: the server did not reply, so the data may or may not have been written; or the
-                data was written, but too few replicas acknowledged it.
+            ReleaseUnconfirmed: the server or its replicas did not reply, so the data may or may not have been
+                written; or the data was written, but fewer replicas confirmed it than ``replicas=n`` asks.
             ValueError, TypeError: an argument is invalid, this type of lock has no transactions, or the locks
                 of a `MultiLock` are not on one server or in one slot. Nothing was sent.
         """
