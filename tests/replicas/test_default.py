@@ -302,6 +302,7 @@ def test_short_lease_is_lost_and_long_lease_survives_when_a_replica_dies(
 
     clock(max(0, lease.left() - seconds * 0.6))  # the renewal is due
     eventually(lambda: not lease.held or lease.valid_until_ns > first_end_ns, 10)
+    assert primary.is_stalled()
     if survives:
         clock(max(0, first_end_ns - now_ns()) / 1e9)
         assert lock.left() > 0
