@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Iterator
 
 import pytest
@@ -18,6 +19,7 @@ from tests.support.tls import Certificate, TlsProxy
 TASKS = 50
 ONE_REPLICA = {"replicas": 1, "replica_timeout": 10, "node_timeout": 10}
 TOO_MANY_REPLICAS = {"replicas": 2, "replica_timeout": 0.05, "node_timeout": 10}
+NO_REPLICAS = {"replicas": 0, "node_timeout": 10}
 READONLY = "READONLY You can't write against a read only replica."
 
 
@@ -57,9 +59,9 @@ def locks(url, engine, options, prefix="lock", count=TASKS):
     return [Lock(url, f"{prefix}-{number}", 30, engine=engine, **options) for number in range(count)]
 
 
-async def connect(url, engine):
-    """Open the loop's connection, so that later requests do not have to wait for it."""
-    await acquire_all(locks(url, engine, ONE_REPLICA, "first", 2))
+async def connect(url, engine, options=ONE_REPLICA):
+    """Open the loop's connection for these options, so that later requests do not have to wait for it."""
+    await acquire_all(locks(url, engine, options, f"first-{uuid.uuid4()}", 2))
 
 
 async def acquire_all(some_locks):
@@ -138,8 +140,9 @@ def test_concurrent_transactions_share_their_wait_commands(servers, primary, eng
 
 def test_requests_with_different_replica_options_get_separate_wait_commands(primary, engine_kind):
     async def main():
-        await connect(primary.url, engine_kind)
-        kinds = [ONE_REPLICA, TOO_MANY_REPLICAS, {"node_timeout": 10}, {**ONE_REPLICA, "replica_timeout": 9}]
+        kinds = [ONE_REPLICA, TOO_MANY_REPLICAS, NO_REPLICAS, {**ONE_REPLICA, "replica_timeout": 9}]
+        for options in kinds:
+            await connect(primary.url, engine_kind, options)
         mixed = [Lock(primary.url, f"lock-{n}", 30, engine=engine_kind, **kinds[n % 4]) for n in range(20)]
         waits = WaitCounter(primary)
 
@@ -151,8 +154,9 @@ def test_requests_with_different_replica_options_get_separate_wait_commands(prim
 
 def test_wait_with_too_few_replicas_fails_all_requests_that_share_it(servers, primary, engine_kind):
     async def main():
-        await connect(primary.url, engine_kind)
-        short_timeout_locks = locks(primary.url, engine_kind, {**ONE_REPLICA, "replica_timeout": 0.05})
+        options = {**ONE_REPLICA, "replica_timeout": 0.05}
+        await connect(primary.url, engine_kind, options)
+        short_timeout_locks = locks(primary.url, engine_kind, options)
         servers[1].pause()
         waits = WaitCounter(primary)
 
@@ -200,7 +204,7 @@ def test_request_resent_on_another_connection_needs_a_new_wait_command(primary, 
     """After READONLY the attempt is resent. The reply to the first WAIT must not confirm the second write."""
 
     async def main(proxy):
-        await connect(proxy.url, engine_kind)
+        await connect(proxy.url, engine_kind, TOO_MANY_REPLICAS)
         [lock] = locks(proxy.url, engine_kind, TOO_MANY_REPLICAS, count=1)
         raw(primary, "SET", "lock-0", "another holder")  # so that the first send writes nothing
         proxy.replace_reply(READONLY)

@@ -7,7 +7,6 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -20,6 +19,7 @@ from redbolt import Lock, LockLost, NodesUnavailable, SetupError
 from redbolt.local import LocalNode, LocalSentinels
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop
+from tests.support.faults import paused
 from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 
@@ -309,50 +309,32 @@ def test_acquire_succeeds_with_replica_fsync(engine_kind: str, group: LocalSenti
 
 
 @pytest.mark.slow
-def test_validity_with_replicas_lags_one_renewal_behind(engine_kind: str, group: LocalSentinels) -> None:
-    """The replica may not have the latest renewal yet, so validity is based on the previous one."""
-    with Lock(group.url, "name", 3, renew=True, replicas=1, engine=engine_kind) as lock:
-        assert lock.left() > 2.5
-        eventually(lambda: lock.lease.renewal.renewed, 5)
-        assert 1 < lock.left() < 2.1
-
-
-@pytest.mark.slow
-def test_lease_is_lost_if_min_replicas_to_write_rejects_its_renewals(
-    engine_kind: str, group: LocalSentinels
-) -> None:
-    """Renewals do not use WAIT, so only min-replicas-to-write lets a holder notice a failed replica."""
-    replica, primary = synced_replica(group), group.primary
-    raw(primary, "CONFIG", "SET", "min-replicas-max-lag", 1)
-    raw(primary, "CONFIG", "SET", "min-replicas-to-write", 1)
-    lock = Lock(group.url, "name", 4, renew=True, replicas=1, engine=engine_kind)
-    try:
-        lock.acquire()
-        replica.pause()
+def test_lease_is_lost_if_the_replica_confirms_no_renewal(engine_kind: str, group: LocalSentinels) -> None:
+    replica = synced_replica(group)
+    lock = Lock(group.url, "name", 2, renew=True, replicas=1, engine=engine_kind)
+    lock.acquire()
+    eventually(lambda: lock.lease.renewal.renewed, 10)
+    with paused(replica):
         assert lock.lost.wait(10 * SLACK)
-    finally:
-        replica.resume()
-        raw(primary, "CONFIG", "SET", "min-replicas-to-write", 0)
     with pytest.raises(LockLost, match="no quorum of nodes answered a renewal in time"):
         lock.release()
 
 
 @pytest.mark.slow
-def test_min_replicas_to_write_ends_a_short_lease_before_it_expires_on_the_promoted_replica(
-    engine_kind: str,
-) -> None:
-    """Without that setting, the old primary accepts renewals until the sentinels announce the new one."""
+def test_short_renewed_lease_has_no_second_holder_in_a_planned_failover(engine_kind: str) -> None:
+    """The old primary accepts renewals until the sentinels announce the new one."""
     with LocalSentinels(replicas=1) as group:
         replica = synced_replica(group)
         lock = Lock(group.url, "name", 0.6, renew=True, replicas=1, engine=engine_kind)
         assert lock.acquire(blocking_timeout=10 * SLACK)
-        raw(group.primary, "CONFIG", "SET", "min-replicas-to-write", 1)
         group.fail_over()
         eventually(lambda: raw(replica, "INFO", "replication")["role"] == "master", 20)
-        eventually(lambda: not raw(replica, "EXISTS", "name") or group.primary is replica, 20)
-        # Only a failover that is announced at once lets a renewal reach the new primary in time.
-        assert raw(replica, "EXISTS", "name") or not lock.held
-        with suppress(redbolt.LockError):
+
+        rival = Lock(replica.url, "name", 30, replicas=0, engine=engine_kind)
+        assert rival.acquire(blocking_timeout=10 * SLACK)
+        assert not lock.held
+        rival.release()
+        with pytest.raises(LockLost):
             lock.release()
         redbolt.close()
 

@@ -1,6 +1,6 @@
 """``replicas=`` belongs to the lease: it applies to every write that prolongs it, by any lock object.
 
-Most tests simulate the replicas with a proxy, so that an unconfirmed write takes no time.
+Most tests simulate the replicas with a proxy, which decides how many confirm a write.
 """
 
 from contextlib import ExitStack, contextmanager, suppress
@@ -71,6 +71,8 @@ def primaries(valkeys):
 
 def lock_on(actors, address, timeout=LEASE, lock_type="ReentrantLock", name=NAME, **options):
     options = {"node_timeout": NODE_TIMEOUT, "blocking_timeout": PATIENCE, **options}
+    if options.get("replicas"):
+        options.setdefault("replica_timeout", 0.01)
     return actors.lock_on(address, name, timeout, lock_type, **options)
 
 
@@ -108,6 +110,41 @@ def assert_renewals_count_for(lock, clock, seconds):
     assert_left(lock, seconds)
 
 
+def assert_renewal_adds_nothing(lock, primary, clock):
+    """Let a renewal become due that the replicas do not confirm, and wait until it has failed."""
+    primary.take_waits()
+    left = lock.left()
+    clock(0.6 * left)
+
+    def has_failed():
+        clock(1)  # ends the pause between two tries
+        return count_writes(primary) >= 3  # the first write may only find its script missing
+
+    eventually(has_failed, PATIENCE, "a repeated renewal")
+    assert 0 < lock.left() <= 0.4 * left
+
+
+def assert_renewal_needs_replicas(lock, primary, clock):
+    assert_renewals_count_for(lock, clock, LEASE)
+    primary.confirming = 0
+    assert_renewal_adds_nothing(lock, primary, clock)
+
+    primary.confirming = 1
+    clock(lock.left() / 2)
+    eventually(lambda: lock.left() > LEASE / 2, PATIENCE, "a confirmed renewal")
+
+
+def pass_three_leases(new_lock, clock):
+    """Move the clock in steps, and let the watchdog run after each."""
+    with new_lock(name="witness", replicas=1, renew=True) as witness:
+        for _ in range(5):
+            await_renewal(witness, clock)
+
+
+def count_writes(primary):
+    return sum(argv[0] in (*SCRIPTS, b"SET") for argv in primary.commands)
+
+
 def holds_on(primary):
     [count] = raw(primary.target, "HVALS", NAME)
     return int(count)
@@ -128,13 +165,31 @@ def test_confirmed_nested_calls_restart_the_whole_lease(new_lock, primary, clock
         assert len(primary.take_waits()) == 1
 
 
-def test_unconfirmed_nested_acquire_succeeds_but_adds_no_validity(new_lock, primary, clock):
+def test_unconfirmed_nested_acquire_raises_and_adds_neither_a_hold_nor_validity(new_lock, primary, clock):
     with new_lock(replicas=1) as lock:
         clock(LEASE / 2)
         primary.confirming = 0
+        with pytest.raises(redbolt.NodesUnavailable, match="only 0 of 1 replicas"):
+            lock.acquire(blocking=False)
+        assert lock.lease.count == 1
+        assert_left(lock, LEASE / 2)
+    assert not raw(primary.target, "EXISTS", NAME)
+
+
+def test_nested_acquire_retries_until_the_replicas_confirm(new_lock, primary, background, clock):
+    def catch_up():
+        await_retry(primary)
+        primary.confirming = 1
+
+    with new_lock(replicas=1) as lock:
+        clock(LEASE / 2)
+        primary.take_waits()
+        primary.confirming = 0
+        replicas = background.submit(catch_up)
         with lock:
+            replicas.result()
             assert holds_on(primary) == 2
-            assert_left(lock, LEASE / 2)
+            assert_left(lock, LEASE)
 
 
 def test_unconfirmed_nested_release_succeeds_but_adds_no_validity(new_lock, primary, clock):
@@ -155,16 +210,16 @@ def test_unconfirmed_release_of_a_longer_block_still_shortens_the_lease(new_lock
 
 
 @pytest.mark.parametrize(("unconfirmed", "left"), [(1, LEASE), (2, LEASE / 2), (3, LEASE / 2)])
-def test_nested_block_restarts_a_redlock_only_if_the_replicas_of_a_quorum_confirm(
+def test_nested_release_restarts_a_redlock_only_if_the_replicas_of_a_quorum_confirm(
     primaries, actors, clock, unconfirmed, left
 ):
     with holding("ReentrantRedLock", Servers(primaries, 0), actors.api, actors.engine_kind, clock) as holder:
         holder.acquire(timeout=LEASE, replicas=1)
+        holder.enter(timeout=LEASE, replicas=1)
+        holder.settle()
         clock(LEASE / 2)
         for each in primaries[:unconfirmed]:
             each.confirming = 0
-        holder.enter(timeout=LEASE, replicas=1)
-        assert_left(holder.lease, left)
         holder.do(holder.leave)
         assert_left(holder.lease, left)
 
@@ -172,26 +227,16 @@ def test_nested_block_restarts_a_redlock_only_if_the_replicas_of_a_quorum_confir
 def test_nested_calls_with_replica_fsync_need_the_replicas_disk(new_lock, primary, clock):
     primary.syncing = 1
     with new_lock(replicas=1, replica_fsync=True) as lock:
-        primary.take_waits()
         clock(LEASE / 2)
         primary.syncing = 0
-        with lock:
-            assert_left(lock, LEASE / 2)
-            primary.syncing = 1
-        assert_left(lock, LEASE)
-        assert [argv[0] for argv in primary.take_waits()] == [b"WAITAOF"] * 2
+        with pytest.raises(redbolt.NodesUnavailable, match="only 0 of 1 replicas"):
+            lock.acquire(blocking=False)
+        assert_left(lock, LEASE / 2)
 
-
-@pytest.mark.parametrize(("elapsed", "wait"), [(0, 1000), (LEASE - 1260, 600)])
-def test_nested_call_waits_for_replica_timeout_or_half_the_time_left(new_lock, primary, clock, elapsed, wait):
-    with new_lock(replicas=1, replica_timeout=1000) as lock:
-        primary.take_waits()
-        clock(elapsed)
-        primary.confirming = 0
+        primary.syncing = 1
         with lock:
-            pass
-        seconds = [int(timeout_ms) / 1000 for _, _, timeout_ms in primary.take_waits()]
-        assert seconds == pytest.approx([wait, wait], rel=0.05)
+            assert_left(lock, LEASE)
+        assert {argv[0] for argv in primary.take_waits()} == {b"WAITAOF"}
 
 
 def test_block_with_the_same_settings_and_no_confirm_reentry_sends_no_wait(new_lock, primary):
@@ -205,30 +250,60 @@ def test_block_with_the_same_settings_and_no_confirm_reentry_sends_no_wait(new_l
 # ---- renewals ----
 
 
-@pytest.mark.parametrize(("replicas", "counted"), [(1, LEASE * 2 / 3), (0, LEASE)])
 @pytest.mark.every_case
-def test_renewal_that_a_nested_block_starts_has_a_margin_only_with_replicas(
-    new_lock, clock, replicas, counted
+def test_renewal_counts_in_full_but_only_if_the_replicas_confirm(new_lock, primary, clock):
+    with new_lock(lock_type="Lock", replicas=1, renew=True) as lock:
+        assert_renewal_needs_replicas(lock, primary, clock)
+
+
+def test_renewal_with_replica_fsync_needs_the_replicas_disk(new_lock, primary, clock):
+    primary.syncing = 1
+    with new_lock(lock_type="Lock", replicas=1, replica_fsync=True, renew=True) as lock:
+        assert_renewals_count_for(lock, clock, LEASE)
+        primary.syncing = 0
+        assert_renewal_adds_nothing(lock, primary, clock)
+
+
+def test_lease_is_lost_if_no_renewal_is_confirmed(new_lock, primary, clock):
+    lock = new_lock(lock_type="Lock", replicas=1, renew=True)
+    assert lock.acquire()
+    lease = lock.lease
+    primary.confirming = 0
+    assert_renewal_adds_nothing(lock, primary, clock)
+    clock(0.4 * LEASE)
+    eventually(lease.lost.is_set, PATIENCE, "the loss is reported")
+    with pytest.raises(redbolt.LockLost):
+        lock.release()
+
+
+@pytest.mark.parametrize("inner_replicas", [1, 0])
+def test_renewal_that_a_nested_block_starts_needs_the_replicas_of_the_lease(
+    new_lock, primary, clock, inner_replicas
 ):
-    with new_lock(replicas=replicas), new_lock(replicas=replicas, renew=True) as inner:
-        assert_renewals_count_for(inner, clock, counted)
+    with new_lock(replicas=1), new_lock(replicas=inner_replicas, renew=True) as inner:
+        assert_renewal_needs_replicas(inner, primary, clock)
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "counted"),
-    [(1, 1, LEASE * 2 / 3), (1, 0, LEASE * 2 / 3), (0, 1, LEASE * 2 / 3), (0, 0, LEASE)],
-)
-def test_renewal_that_adopt_starts_has_a_margin_if_either_lock_has_replicas(
-    new_lock, actors, clock, first, second, counted
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("adopter_replicas", [1, 0, None])
+def test_adopted_lease_is_renewed_in_full_with_its_own_replicas(
+    new_lock, primary, actors, clock, is_running, adopter_replicas
 ):
-    fixed = new_lock(lock_type="Lock", replicas=first)
-    with adopted(actors, fixed, new_lock(lock_type="Lock", replicas=second, renew=True)) as lock:
-        assert_renewals_count_for(lock, clock, counted)
+    """The adopter calls no ``reacquire()``."""
+    giver = new_lock(lock_type="Lock", replicas=1, renew=is_running)
+    with adopted(actors, giver, new_lock(lock_type="Lock", replicas=adopter_replicas, renew=True)) as lock:
+        assert_left(lock, LEASE)
+        assert_renewal_needs_replicas(lock, primary, clock)
 
 
-def test_running_renewal_gets_a_margin_when_a_lock_with_replicas_adopts_it(new_lock, actors, clock):
-    with adopted(actors, new_lock(renew=True), new_lock(renew=True, replicas=1)) as lock:
-        assert_renewals_count_for(lock, clock, LEASE * 2 / 3)
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize(("giver_replicas", "warns"), [(0, True), (1, False)])
+def test_adopter_with_replicas_warns_if_the_renewals_are_unconfirmed(
+    new_lock, actors, caplog, is_running, giver_replicas, warns
+):
+    giver = new_lock(lock_type="Lock", replicas=giver_replicas, renew=is_running)
+    with adopted(actors, giver, new_lock(lock_type="Lock", replicas=1, renew=True)):
+        assert ("no replica confirms its renewals" in caplog.text) == warns
 
 
 def test_fixed_lease_has_its_whole_length_again_after_a_renewed_block(new_lock, clock):
@@ -240,134 +315,96 @@ def test_fixed_lease_has_its_whole_length_again_after_a_renewed_block(new_lock, 
         assert_left(lock, 2 * LEASE)
 
 
-def test_renewal_that_an_unconfirmed_block_starts_counts_two_thirds_of_the_time_left(
-    new_lock, primary, clock
-):
-    with new_lock(replicas=1) as lock:
-        clock(LEASE / 4)
-        primary.confirming = 0
-        with new_lock(2 * LEASE, replicas=1, renew=True):
-            assert_renewals_count_for(lock, clock, LEASE * 3 / 4 * 2 / 3)
-
-
 def test_renewal_goes_on_after_an_unconfirmed_release_until_a_nested_call_is_confirmed(
     new_lock, primary, clock
 ):
     with new_lock(replicas=1) as lock:
         with new_lock(replicas=1, renew=True):
             primary.confirming = 0
-        assert_renewals_count_for(lock, clock, LEASE * 2 / 3)
-
         primary.confirming = 1
+        assert_renewals_count_for(lock, clock, LEASE)
+
         with lock, new_lock(name="witness", renew=True) as witness:
             assert_left(lock, LEASE)
             await_renewal(witness, clock)
             assert_left(lock, 0.41 * LEASE)
 
 
-def test_renewal_and_nested_calls_that_repeat_it_send_no_wait(new_lock, primary, clock):
-    with new_lock(replicas=1, renew=True) as lock:
-        primary.take_waits()
-        await_renewal(lock, clock)
-        clock(LEASE / 10)
-        with lock, new_lock(replicas=1, renew=True):
-            assert_left(lock, LEASE * 2 / 3)
-        assert_left(lock, LEASE * 2 / 3)
-        assert primary.take_waits() == []
+def test_confirmed_nested_acquire_restarts_max_hold(new_lock, clock):
+    with new_lock(replicas=1, renew=True, max_hold=LEASE) as lock:
+        clock(0.6 * LEASE)
+        with lock:
+            assert_left(lock, LEASE)
 
 
-@pytest.mark.parametrize(("confirming", "share"), [(1, 2 / 3), (0, 0.4)])
-def test_nested_acquire_restarts_max_hold_at_its_end_only_with_the_replicas(
-    new_lock, primary, clock, confirming, share
+@pytest.mark.parametrize("extension", [0, 9 * LEASE])
+def test_unconfirmed_nested_acquire_with_max_hold_leaves_the_outer_lease_as_it_is(
+    new_lock, primary, extension
+):
+    with new_lock(replicas=1) as outer:
+        if extension:
+            outer.extend(extension)
+        primary.confirming = 0
+        with pytest.raises(redbolt.NodesUnavailable):
+            new_lock(LEASE / 3, replicas=1, renew=True, max_hold=LEASE / 3).acquire(blocking=False)
+        assert_left(outer, LEASE + extension)
+        assert not outer.lease.renewed
+
+
+def test_unconfirmed_nested_acquire_shortly_before_max_hold_leaves_the_lease_as_it_is(
+    new_lock, primary, clock
 ):
     with new_lock(replicas=1, renew=True, max_hold=LEASE) as lock:
         clock(0.6 * LEASE)
-        primary.take_waits()
-        primary.confirming = confirming
-        with lock:
-            assert len(primary.take_waits()) == 1
-            assert_left(lock, share * LEASE)
-
-
-def test_unconfirmed_block_with_max_hold_does_not_cut_the_outer_lease(new_lock, primary):
-    with new_lock(replicas=1) as outer:
         primary.confirming = 0
-        with new_lock(LEASE / 3, replicas=1, renew=True, max_hold=LEASE / 3):
-            pass
-        assert_left(outer, LEASE)
-        assert not outer.lease.renewed
-
-
-def test_unconfirmed_blocks_shortly_before_max_hold_do_not_cut_the_lease(new_lock, primary, clock):
-    with new_lock(replicas=1, renew=True, max_hold=LEASE) as lock:
-        clock(0.6 * LEASE)
-        primary.confirming = 0
-        for _ in range(3):
-            with lock:
-                pass
+        with pytest.raises(redbolt.NodesUnavailable):
+            lock.acquire(blocking=False)
         assert_left(lock, 0.4 * LEASE)
 
 
-def test_unconfirmed_block_with_max_hold_does_not_cut_an_extended_lease(new_lock, primary):
-    with new_lock(replicas=1) as outer:
-        outer.extend(9 * LEASE)
-        primary.confirming = 0
-        with new_lock(replicas=1, renew=True, max_hold=2 * LEASE):
-            pass
-        assert_left(outer, 10 * LEASE)
-        assert not outer.lease.renewed
-
-
-@pytest.mark.parametrize("confirming", [1, 0])
-def test_extension_outlasts_the_max_hold_of_nested_blocks(new_lock, primary, clock, confirming):
+def test_extension_outlasts_the_max_hold_of_nested_blocks(new_lock, clock):
     inner = new_lock(replicas=1, renew=True, max_hold=2 * LEASE)
     with new_lock(replicas=1) as outer:
         outer.extend(9 * LEASE)
-        primary.confirming = confirming
         with inner, inner:
-            for _ in range(6):  # each takes 0.4 of a lease
-                await_renewal(outer, clock)
-        assert outer.held
+            pass_three_leases(new_lock, clock)
+        assert_left(outer, 7.1 * LEASE)
 
 
-def test_confirmed_extension_ends_the_renewal_of_a_released_block(new_lock, primary):
+def test_extension_outlasts_the_max_hold_of_a_block_whose_release_is_unconfirmed(new_lock, primary, clock):
     with new_lock(replicas=1) as outer:
         with new_lock(replicas=1, renew=True, max_hold=2 * LEASE):
             primary.confirming = 0
-        assert outer.lease.renewed
         primary.confirming = 1
         outer.extend(10 * LEASE, replace_ttl=True)
-        assert not outer.lease.renewed
         assert_left(outer, 10 * LEASE)
+        pass_three_leases(new_lock, clock)
+        assert_left(outer, 7.1 * LEASE)
 
 
-def test_unconfirmed_longer_block_counts_only_as_much_as_the_running_renewal(new_lock, primary, clock):
-    with new_lock(replicas=1, renew=True) as lock:
-        primary.take_waits()
-        clock(LEASE / 10)
-        primary.confirming = 0
-        with new_lock(4 * LEASE, replicas=1):
-            assert len(primary.take_waits()) == 1
-            assert_left(lock, LEASE * 2 / 3)
+@pytest.mark.parametrize(("unconfirmed", "is_renewed"), [(1, True), (2, False)])
+def test_redlock_is_renewed_only_if_the_replicas_of_a_quorum_confirm(
+    primaries, actors, clock, unconfirmed, is_renewed
+):
+    with holding("RedLock", Servers(primaries, 0), actors.api, actors.engine_kind, clock) as holder:
+        holder.acquire(timeout=LEASE, replicas=1, renew=True)
+        for each in primaries[:unconfirmed]:
+            each.confirming = 0
+        if is_renewed:
+            assert_renewals_count_for(holder.lease, clock, LEASE)
+        else:
+            assert_renewal_adds_nothing(holder.lease, primaries[0], clock)
 
 
 # ---- shortenings ----
 
 
-@pytest.mark.parametrize(("replicas", "counted"), [(1, LEASE / 2 * 2 / 3), (0, LEASE)])
-def test_shortening_lowers_the_margin_of_the_running_renewal_only_with_replicas(
-    new_lock, clock, replicas, counted
-):
-    with new_lock(replicas=replicas, renew=True) as lock:
+def test_renewal_after_a_shortening_counts_only_if_the_replicas_confirm(new_lock, primary, clock):
+    with new_lock(replicas=1, renew=True) as lock:
         new_lock(LEASE / 2).reacquire()
-        assert_renewals_count_for(lock, clock, counted)
-
-
-def test_unconfirmed_release_of_a_longer_block_lowers_the_margin_of_its_renewal(new_lock, primary, clock):
-    with new_lock(replicas=1) as lock:
-        with new_lock(4 * LEASE, replicas=1, renew=True):
-            primary.confirming = 0
-        assert_renewals_count_for(lock, clock, LEASE * 2 / 3)
+        assert_left(lock, LEASE / 2)
+        primary.confirming = 0
+        assert_renewal_adds_nothing(lock, primary, clock)
 
 
 def test_shortening_that_only_the_replicas_miss_sets_no_cap(new_lock, primary):
@@ -395,6 +432,21 @@ def test_shortening_of_a_redlock_waits_for_replicas_only_after_its_first_write(p
         assert wait[0] == b"WAIT"
 
 
+# ---- several primaries ----
+
+
+def test_redlock_is_granted_and_extended_only_if_the_replicas_of_a_quorum_confirm(primaries, actors):
+    lock = lock_on(actors, urls_of(primaries), lock_type="RedLock", replicas=1)
+    primaries[0].confirming = primaries[1].confirming = 0
+    with pytest.raises(redbolt.NodesUnavailable, match="only 0 of 1 replicas"):
+        lock.acquire(blocking=False)
+    eventually(lambda: not any(raw(each.target, "EXISTS", NAME) for each in primaries), PATIENCE)
+
+    primaries[1].confirming = 1
+    with lock:
+        assert_extension_needs_replicas(lock, primaries[1])
+
+
 # ---- a lock object without replicas ----
 
 
@@ -402,8 +454,8 @@ def test_block_of_a_lock_without_replicas_restarts_the_lease_only_if_they_confir
     with new_lock(replicas=1) as lock:
         clock(LEASE / 2)
         primary.confirming = 0
-        with new_lock():
-            assert_left(lock, LEASE / 2)
+        with pytest.raises(redbolt.NodesUnavailable, match="only 0 of 1 replicas"):
+            new_lock().acquire(blocking=False)
         assert_left(lock, LEASE / 2)
 
         primary.confirming = 1
@@ -436,11 +488,13 @@ def test_extension_of_an_adopted_lease_needs_the_replicas_of_either_lock(
         assert_extension_needs_replicas(lock, primary)
 
 
-def test_lease_keeps_the_replicas_of_an_inner_lock_after_its_block(new_lock, primary):
+def test_inner_lock_needs_its_replicas_only_for_its_own_calls(new_lock, primary):
     with new_lock() as lock:
-        with new_lock(replicas=1):
-            pass
-        assert_extension_needs_replicas(lock, primary)
+        with new_lock(replicas=1) as inner:
+            assert_extension_needs_replicas(inner, primary)
+        primary.confirming = 0
+        lock.extend(4 * LEASE, replace_ttl=True)
+        assert_left(lock, 4 * LEASE)
 
 
 def test_next_lease_does_not_inherit_the_replicas(new_lock, primary):
@@ -465,15 +519,16 @@ def test_inner_lock_whose_further_demand_is_not_met_fails_and_leaves_no_hold(
     with new_lock(replicas=1) as lock:
         with pytest.raises(redbolt.NodesUnavailable):
             inner.acquire(blocking=False)
-        assert holds_on(primary) == 1
-        assert raw(primary.target, "TTL", NAME) <= LEASE
+        assert lock.lease.count == 1
         assert_left(lock, LEASE)
         assert lock.extend(LEASE)  # the lease has not taken over the demand
+        assert holds_on(primary) == 1
     assert not raw(primary.target, "EXISTS", NAME)
 
 
 def await_retry(primary):
-    eventually(lambda: sum(argv[0] in WAITS for argv in primary.commands) >= 2, PATIENCE, "a second attempt")
+    """An attempt has at most two writes, and each may first find its script missing."""
+    eventually(lambda: count_writes(primary) >= 5, PATIENCE, "a second attempt")
 
 
 @each_demand
@@ -502,8 +557,9 @@ def test_inner_lock_with_more_replicas_gives_up_at_its_blocking_timeout(new_lock
         with pytest.raises(redbolt.NodesUnavailable):
             new_lock(replicas=2).acquire(blocking_timeout=5)
         deadline.result()
-        assert holds_on(primary) == 1
+        assert lock.lease.count == 1
         assert_left(lock, LEASE)
+    assert not raw(primary.target, "EXISTS", NAME)
 
 
 def test_inner_lock_with_more_replicas_takes_a_new_lease_once_the_outer_one_ends(
@@ -551,13 +607,14 @@ def promote(primary, replica):
 
 
 @pytest.mark.heavy
-def test_promoted_replica_keeps_the_key_for_as_long_as_a_nested_block_counts_on(pair, actors):
+def test_promoted_replica_keeps_the_key_for_as_long_as_the_lease_lasts_after_a_nested_acquire(pair, actors):
     primary, replica = pair
     with lock_on(actors, primary.url, replicas=1, replica_timeout=0.05) as lock:
         promote(primary, replica)
-        with lock_on(actors, primary.url, 2 * LEASE):
-            assert raw(primary, "TTL", NAME) > LEASE
-            assert lock.left() <= raw(replica, "TTL", NAME)
+        with pytest.raises(redbolt.NodesUnavailable, match="replica"):
+            lock_on(actors, primary.url, 2 * LEASE).acquire(blocking=False)
+        assert raw(primary, "TTL", NAME) > LEASE
+        assert lock.left() <= raw(replica, "TTL", NAME)
 
 
 @pytest.mark.heavy

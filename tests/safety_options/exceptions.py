@@ -48,7 +48,7 @@ REJECTED = {
     cells(
         "fence", *_ON_ONE_SERVER, *_OF_A_FACTORY, "*: ReentrantLock", "*nested*", "extend without it"
     ): "fence=True is for Lock and RedLock only",
-    cells("replicas quorum fence max_hold on_lost", "Locker"): _NOT_A_KEYWORD,
+    cells("quorum fence max_hold on_lost", "Locker"): _NOT_A_KEYWORD,
     cells("fence", "decorator: once"): "does not support fence=True",
     cells("replicas", "write: PlainSemaphore", "write: RateLimiter"): "unexpected keyword argument 'replica",
     cells("restart_grace fence max_hold on_lost", "write: *"): _NOT_A_KEYWORD,
@@ -73,10 +73,6 @@ _OF_THE_CALLER = Limit(
 )
 
 LIMITS = {
-    cells("replicas", "record: once"): Limit(
-        "failovers.md",
-        "`once` does not wait for replicas to confirm its record, so a failover can repeat the job.",
-    ),
     cells("replicas", "record, retried: idempotent"): Limit(
         "failovers.md", "A retried `idempotent` call can return a result that no replica has."
     ),

@@ -171,7 +171,8 @@ def update_behind_an_update(scene):
     wait_for_queue(first)
     with ThreadPoolExecutor(1) as pool:
         updated = pool.submit(scene.do, lambda: lock.update(lambda tx: tx.set("data", 1), "data"))
-        wait_for_queue(lock, 2 if _shares_queues(scene) else 1)
+        is_in_same_queue = _shares_queues(scene) and "replicas" not in scene.options
+        wait_for_queue(lock, 2 if is_in_same_queue else 1)
         scene.begin_fault()
         with suppress(redbolt.LockError):
             holder.release()

@@ -112,11 +112,11 @@ class Replicas(WithWitness):
         return count_in_info(self.primary, "commandstats", "cmdstat_wait", "calls")
 
     def check(self, claim):
-        if not claim.awaits_renewal:
-            return super().check(claim)
-        self.await_renewal(claim.lease, self.nodes)
-        left = claim.left()
-        require(left <= LEASE * 2 / 3, f"an unconfirmed renewal counts for {left:.1f} s of {LEASE} s")
+        if claim.awaits_renewal:
+            # A renewal has at most two WAITs, so a third shows that the first renewal has been judged.
+            before = self.hits()
+            self.await_renewal(claim.lease, [self.primary], or_until=lambda: self.hits() >= before + 3)
+        super().check(claim)
 
 
 def wait_for_replica(primary) -> None:

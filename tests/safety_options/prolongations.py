@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import redbolt
-from tests.safety_options.options import LEASE, Replicas
+from tests.safety_options.options import LEASE
 from tests.safety_options.path import OF_A_HOLDER, OF_A_QUORUM, REENTRANT, row, rows
 
 EXTENDED = ("Lock", "ReentrantLock", "read", "write", "Semaphore")
@@ -62,18 +62,7 @@ def extend_without_it(scene):
 def nested_acquire(scene, kind):
     lock = scene.hold(scene.lock(kind))
     scene.begin_fault()
-    if isinstance(scene.option, Replicas):
-        _reenter(scene, lock)
-    else:
-        scene.take(lock)
-
-
-def _reenter(scene, lock):
-    """Replicas never lock a holder out of its own lease."""
-    try:
-        scene.take(lock)
-    except redbolt.RedboltError as error:
-        raise AssertionError("the holder was locked out") from error
+    scene.take(lock)
 
 
 def nested_release(scene, kind):

@@ -56,7 +56,8 @@ def leader(scene, by_factory=False):
 
 
 def locker(scene):
-    made = scene.api.Locker(scene.servers, node_timeout=PATIENCE, **scene.option.arguments)
+    options = {name: value for name, value in scene.option.arguments.items() if name != "replica_timeout"}
+    made = scene.api.Locker(scene.servers, node_timeout=PATIENCE, **options)
     copy = pickle.loads(pickle.dumps(made))
     scene.begin_fault()
     if scene.do(lambda: copy.acquire(NAME, LEASE)):

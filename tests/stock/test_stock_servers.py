@@ -1,5 +1,7 @@
 """A `Stock` with replicas, in a cluster, behind a proxy, and on other servers."""
 
+from functools import partial
+
 import pytest
 
 import redbolt
@@ -59,11 +61,11 @@ def test_write_raises_outcome_unknown_unless_a_replica_confirms(new_stock, serve
     assert raw(replica, "GET", "stock:chair") == b"5"
 
     replica.pause()
-    for _ in range(2):
-        with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
-            fail_fast.take({"chair": 1}, id="a")
-    with pytest.raises(OutOfStock):
-        fail_fast.take({"chair": 5})
+    with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
+        fail_fast.take({"chair": 1}, id="a")
+    with pytest.raises(NodesUnavailable, match="only 0 of 1") as caught:
+        fail_fast.take({"chair": 1}, id="b")  # the process now knows that the replica is missing
+    assert not isinstance(caught.value, OutcomeUnknown)
     assert fail_fast.available("chair") == 4
 
     replica.resume()
@@ -86,17 +88,33 @@ def test_each_change_waits_for_the_replicas(new_stock, servers, replica):  # noq
 @pytest.mark.slow
 def test_write_that_no_replica_confirms_is_applied_exactly_once(new_stock, servers, replica):  # noqa: F811
     primary = servers[0]
-    replica.pause()
-    for name, (call, _) in WRITE_CALLS.items():
+    cases = []
+    for number, (name, (call, _)) in enumerate(WRITE_CALLS.items()):
         prefix = new_prefix()
         populate(new_stock(primary.url, prefix=prefix))
-        stock = new_stock(primary.url, prefix=prefix, replicas=1, replica_timeout=0.001)
-        with pytest.raises(OutOfStock):
-            stock.take({"table": 1})  # a warm-up, so that the next sale takes the fast path
+        # Stocks with equal options share the knowledge of a missing replica, and would refuse the next sale.
+        stock = new_stock(primary.url, prefix=prefix, replicas=1, node_timeout=10 + number)
+        eventually(partial(warm_up, stock), 20, "the next sale takes the fast path")
+        cases.append((name, call, stock, prefix, contents_after(primary, call)))
 
+    replica.pause()
+    for name, call, stock, prefix, expected in cases:
+        if name == "change":  # its first request, which only asks for the order's items, meets the fault
+            before = read_contents(primary, prefix)
+            with pytest.raises(NodesUnavailable, match="cannot use"):
+                call(stock)
+            assert read_contents(primary, prefix) == before
+            continue
         with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it"):
             call(stock)
-        assert read_contents(primary, prefix) == contents_after(primary, call), name
+        assert read_contents(primary, prefix) == expected, name
+
+
+def warm_up(stock):
+    """Make a sale that fails. Return whether the replica has answered in time."""
+    with pytest.raises((OutOfStock, NodesUnavailable)):
+        stock.take({"table": 1})
+    return not stock._stock_profile.may_lack_replicas
 
 
 # ---- a cluster ----

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partialmethod
 from typing import Any
 
 import pytest
@@ -105,7 +106,7 @@ async def test_commit_raises_release_unconfirmed_if_the_replica_stalls(
 
 
 def test_failed_function_keeps_its_own_error_in_an_unconfirmed_batch(
-    data: GuardedData, replica: LocalNode
+    data: GuardedData, replica: LocalNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def sold_out(tx: Any) -> None:
         replica.pause()
@@ -114,7 +115,8 @@ def test_failed_function_keeps_its_own_error_in_an_unconfirmed_batch(
     def restock(tx: Any) -> None:
         tx["stock"] = 1
 
-    sold_out.lock = restock.lock = {"replicas": 1}
+    # Only locks with the same replicas share a local queue, so the queue's first lock needs them too.
+    monkeypatch.setattr(GuardedData, "lock", partialmethod(GuardedData.lock, replicas=1))
     with closing(TransactionQueue(data)) as queue:
         assert batch_outcomes(queue, sold_out, restock) == [SoldOut, ReleaseUnconfirmed]
     assert data.ask("GET", "stock") == b"1"
