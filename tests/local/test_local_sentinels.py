@@ -1,9 +1,15 @@
-"""The settings that `LocalSentinels` gives to its sentinels."""
+"""The settings that `LocalSentinels` gives to its sentinels, and the lag of its replicas."""
+
+import math
+import time
+from contextlib import suppress
 
 import pytest
+import redis
 
+import redbolt
 from redbolt.local import LocalSentinels
-from tests.support.clients import raw
+from tests.support.clients import eventually, raw
 
 
 @pytest.mark.heavy
@@ -12,3 +18,66 @@ def test_default_down_after_outlasts_the_second_in_which_sentinels_reach_a_new_p
         settings = raw(group.sentinels[0], "SENTINEL MASTER", group.name)
 
     assert settings["down-after-milliseconds"] == 1500
+
+
+def await_promotion(group, old_primary):
+    eventually(lambda: group.primary is not old_primary, 30, "the sentinels name a new primary")
+    return group.primary
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "lag", "is_lost"), [({"replicas": 0}, 60, True), ({}, 0.5, False)], ids=["no wait", "default"]
+)
+def test_failover_with_lag_loses_a_sale_and_a_lock_only_without_waiting(engine_kind, options, lag, is_lost):
+    with LocalSentinels(1, lag=lag) as group:
+        old = group.primary
+        for server in group.servers:  # on each server, since a long lag would delay this write too
+            raw(server, "CONFIG", "SET", "replica-read-only", "no")
+            raw(server, "SET", "stock:chair", 5)
+        options = {"engine": engine_kind, "node_timeout": 5, **options}
+
+        assert redbolt.Lock(group.url, "name", 600, **options).acquire(blocking=False)
+        assert redbolt.Stock(group.url, **options).take({"chair": 1}) == {"chair": 4}
+        old.kill()
+
+        new = await_promotion(group, old)
+        assert raw(new, "GET", "stock:chair") == (b"5" if is_lost else b"4")
+        assert raw(new, "EXISTS", "name") == (0 if is_lost else 1)
+        redbolt.close()
+
+
+@pytest.mark.slow
+def test_lag_delays_a_write_and_is_invisible_to_sentinels(server):
+    with LocalSentinels(1, 1, lag=0.3, server=server) as group:
+        primary, replica = group.servers
+        began = time.monotonic()
+        raw(primary, "SET", "key", 1)
+        eventually(lambda: raw(replica, "EXISTS", "key"))
+
+        assert time.monotonic() - began >= 0.3
+        # Sentinel would reconfigure a replica that follows another port.
+        assert raw(replica, "INFO", "replication")["master_port"] == primary.port
+
+
+@pytest.mark.slow
+def test_planned_failover_loses_the_delayed_writes_and_ends_the_lag():
+    with LocalSentinels(1, lag=60) as group:
+        old = group.primary
+        raw(old, "SET", "lost", 1)
+        group.fail_over()
+        new = await_promotion(group, old)
+        [other] = set(group.servers) - {old, new}
+        raw(new, "SET", "kept", 1)
+
+        def has_caught_up():
+            with suppress(redis.ConnectionError):  # Sentinel disconnects clients, and the replica reloads
+                return raw(other, "KEYS", "*") == [b"kept"]
+
+        eventually(has_caught_up, 20)
+
+
+@pytest.mark.parametrize("lag", [-1, math.inf, math.nan])
+def test_invalid_lag_is_refused(lag):
+    with pytest.raises(ValueError, match="lag must be"):
+        LocalSentinels(lag=lag)
