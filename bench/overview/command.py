@@ -20,6 +20,7 @@ from bench.harness import environments
 from bench.harness.cpu_pinning import CpuPinning, can_pin
 from bench.harness.delay import start_delay_proxy
 from bench.harness.names import section_id
+from bench.harness.replication import replicated_server
 from bench.harness.report import report_header
 from bench.overview.screen import WIDTH, Section, draw, verdict
 from bench.overview.sections import OverviewRun
@@ -107,10 +108,7 @@ def _steps_for_embedded_servers(overview: OverviewRun, nodes: LocalNodes, stack:
     loopback, with_rtt = "on loopback", f"+{ADDED_RTT * 1000} ms RTT"
 
     def pinned(measure: Callable[..., Section], *arguments: object) -> Section:
-        # Pin everything to one core, because waking an idle core can cost more than a round trip.
-        with ExitStack() as pinning:
-            if can_pin():
-                pinning.enter_context(closing(CpuPinning(urls))).pin("together")
+        with _pinned_to_one_core(urls):
             return measure(*arguments)
 
     return {
@@ -125,7 +123,42 @@ def _steps_for_embedded_servers(overview: OverviewRun, nodes: LocalNodes, stack:
         **_contended_lock_steps(overview, delayed_urls[0], with_rtt),
         "lock sales with no added RTT": partial(overview.loopback_lock_sales, urls[0]),
         **_other_sales_steps(overview, delayed_urls, with_rtt),
+        **_replica_steps(overview, loopback, with_rtt),
     }
+
+
+def _replica_steps(overview: OverviewRun, loopback: str, with_rtt: str) -> Steps:
+    """Return the sections on a primary with a replica. Each starts its own two servers."""
+
+    def lock_on_loopback() -> Section:
+        with (
+            replicated_server(client_rtt=0, replica_rtt=0) as server,
+            _pinned_to_one_core(server.direct_urls),
+        ):
+            return overview.replicated_lock(server.url, loopback, idle_time=0)
+
+    def replicated(measure: Callable[[str, str], Section], rtt: float) -> Section:
+        with replicated_server(client_rtt=rtt, replica_rtt=rtt) as server:
+            return measure(server.url, with_rtt if rtt else loopback)
+
+    idle_lock = partial(overview.replicated_lock, idle_time=IDLE_TIME)
+    return {
+        "replica: lock on loopback": lock_on_loopback,
+        "replica: lock": partial(replicated, idle_lock, ADDED_RTT),
+        "replica: transaction on loopback": partial(replicated, overview.replicated_lock_sales, 0),
+        "replica: transaction": partial(replicated, overview.replicated_lock_sales, ADDED_RTT),
+        "replica: Stock on loopback": partial(replicated, overview.replicated_stock_sales, 0),
+        "replica: Stock": partial(replicated, overview.replicated_stock_sales, ADDED_RTT),
+    }
+
+
+@contextmanager
+def _pinned_to_one_core(urls: Sequence[str]) -> Iterator[None]:
+    """Pin this process and the servers, because waking an idle core can cost more than a round trip."""
+    with ExitStack() as pinning:
+        if can_pin():
+            pinning.enter_context(closing(CpuPinning(urls))).pin("together")
+        yield
 
 
 def _steps_for_user_servers(overview: OverviewRun, urls: Sequence[str]) -> Steps:

@@ -21,14 +21,17 @@ from redis.exceptions import LockError
 
 import redbolt
 from bench.harness.patching import INSTALLED, patch_process
+from bench.harness.replication import wait_for_replica, waiting_client
 from bench.usage.sales import SCRIPT, deduct
 
 __all__ = [
     "LUA",
     "LUA_WITH_ID",
+    "LUA_WITH_WAIT",
     "PEER",
     "REDBOLT_ROWS",
     "REDIS_PY",
+    "REDIS_PY_WITH_WAIT",
     "REDLOCK_PY",
     "RESERVE",
     "TAKE",
@@ -41,6 +44,8 @@ TAKE, RESERVE = "Stock.take", "Stock.reserve and confirm"
 REDBOLT_ROWS = "transaction", "update", "Lock", "ReentrantLock", "RedLock", TAKE, RESERVE, INSTALLED
 REDIS_PY, PEER, LUA = "redis-py lock", "python-redis-lock", "Lua script, no lock"
 LUA_WITH_ID = "Lua script with an order id"
+LUA_WITH_WAIT = "script + WAIT"
+REDIS_PY_WITH_WAIT = "redis-py + WAIT"
 REDLOCK_PY = "redlock-py"
 LEASE = 30  # the other libraries' lease in seconds, equal to redbolt's default
 THINK_TIME = 0.002  # seconds
@@ -179,6 +184,11 @@ class Shop:
             with lock().transaction(stock) as tx:
                 return sell(tx)
 
+        def script_with_wait() -> int:
+            left: int = script_with_id([stock, script_orders + next(ids)], [1], client=self._waiting_client)
+            wait_for_replica(self._waiting_client)
+            return left
+
         return {
             "transaction": transaction,
             "update": lambda: lock().update(sell, stock),
@@ -186,7 +196,20 @@ class Shop:
             RESERVE: reserve,
             LUA: partial(client.register_script(SCRIPT), [stock]),
             LUA_WITH_ID: lambda: script_with_id([stock, script_orders + next(ids)], [1]),
+            LUA_WITH_WAIT: script_with_wait,
+            REDIS_PY_WITH_WAIT: self._sell_under_lock_with_wait,
         }
+
+    @cached_property
+    def _waiting_client(self) -> Any:
+        return waiting_client(self.urls[0])
+
+    def _sell_under_lock_with_wait(self) -> int:
+        client = self._waiting_client
+        with client.lock(f"{self.stock}:lock", LEASE):
+            left = deduct(self.stock, client)
+            wait_for_replica(client)  # one WAIT confirms both the lock and the sale
+        return left
 
     @cached_property
     def _pid(self) -> int:

@@ -23,10 +23,10 @@ occasional.measure(url, "name:", 1, lambda: print(json.dumps(client.client_list(
 """
 
 
-def test_overview_fits_in_75_lines_of_100_columns():
+def test_overview_fits_in_99_lines_of_100_columns():
     lines = bench(SHORT_RUN).stdout.splitlines()
 
-    assert 25 < len(lines) <= 75
+    assert 25 < len(lines) <= 99
     assert max(map(len, lines)) <= 100
     assert all(network in "".join(lines) for network in ("on loopback", "+0.5 ms RTT"))
     for title, names in {
@@ -80,7 +80,7 @@ def test_catalogue_with_a_wrong_count_raises_an_error(stored):
 
 
 def test_progress_names_each_section_when_stderr_is_a_pipe():
-    assert bench(f"{SHORT_RUN} --rows loopback").stderr.splitlines() == [
+    assert bench(f"{SHORT_RUN} --rows uncontended.*loopback").stderr.splitlines() == [
         "bench: measuring 1/2: uncontended lock on loopback",
         "bench: measuring 2/2: uncontended RedLock on loopback",
     ]
