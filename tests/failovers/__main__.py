@@ -1,4 +1,4 @@
-"""Run generated failovers, and check that the workers follow each one in time."""
+"""Run generated failovers, and check that the workers follow each one in time and lose no write."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ import textwrap
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
+from tests.failovers.losses import plans as loss_plans
+from tests.failovers.losses import runs as loss_runs
+from tests.failovers.losses.plans import LossPlan
 from tests.failovers.plans import Plan, draw
 from tests.failovers.runs import PASSED, Outcome, play
 from tests.support import old_release
@@ -16,6 +19,8 @@ from tests.support import old_release
 LOG_LINES = 60
 TLS_COST = 3
 """How many other seeds one with TLS counts as. It can need a whole core, and starved workers take no lock."""
+LOAD_COST = 2
+"""The same for a seed that looks for losses, since its workers hardly rest."""
 
 
 def seed_range(text: str) -> range:
@@ -23,26 +28,49 @@ def seed_range(text: str) -> range:
     return range(int(first), int(last or first) + 1)
 
 
+def arguments_for(plan: Plan | LossPlan) -> str:
+    if isinstance(plan, Plan):
+        return str(plan.seed)
+    return f"{plan.seed} --control" if plan.is_control else f"{plan.seed} --losses"
+
+
+def choose_plans(options: argparse.Namespace) -> list[Plan | LossPlan]:
+    seeds = [seed for each in options.seeds for seed in each]
+    if options.seeds and not seeds:
+        return []
+    losses = [loss_plans.draw(seed) for seed in seeds or loss_plans.SEEDS]
+    controls = [loss_plans.draw(seed, is_control=True) for seed in seeds or loss_plans.CONTROL_SEEDS]
+    if options.losses or options.control:
+        return [*(losses if options.losses else ()), *(controls if options.control else ())]
+    plans = [draw(seed) for seed in seeds or range(1, 201)]
+    return plans if seeds or options.release else [*losses, *controls, *plans]
+
+
 def report(outcome: Outcome, release: str | None) -> str:
-    seed = outcome.plan.seed
-    heading = f"seed {seed} {outcome.verdict}: {outcome.judged} calls judged"
+    arguments = arguments_for(outcome.plan)
+    heading = f"seed {arguments} {outcome.verdict}: {outcome.judged} calls judged"
     heading += "".join(f"\n    within a limit: {excused}" for excused in outcome.excused)
     if outcome.verdict == PASSED:
         return heading
-    arguments = f"{seed} --release {release}" if release else seed
+    if release:
+        arguments += f" --release {release}"
     lines = [str(outcome.plan), *outcome.violations, *outcome.gaps, *outcome.log.splitlines()[-LOG_LINES:]]
     lines.append(f'repeat it with: make failovers ARGS="{arguments}"')
     return heading + "\n" + textwrap.indent("\n".join(lines), "    ")
 
 
-def play_all(plans: list[Plan], release: str | None, at_once: int) -> list[Outcome]:
+def play_all(plans: list[Plan] | list[LossPlan], release: str | None, at_once: int) -> list[Outcome]:
     """Run the plans in parallel, and print each outcome as it comes."""
     if not plans:
         return []
     outcomes = []
     pool = ProcessPoolExecutor(min(at_once, len(plans)))
     try:
-        for future in as_completed([pool.submit(play, plan, release) for plan in plans]):
+        futures = [
+            pool.submit(play, plan, release) if isinstance(plan, Plan) else pool.submit(loss_runs.play, plan)
+            for plan in plans
+        ]
+        for future in as_completed(futures):
             outcomes.append(future.result())
             print(report(outcomes[-1], release), flush=True)
     finally:
@@ -64,9 +92,13 @@ def main() -> int:
         metavar="N",
         help=f"how many seeds run in parallel; one with TLS counts as {TLS_COST}",
     )
+    parser.add_argument("--losses", action="store_true", help="run the seeds that look for lost writes")
+    parser.add_argument("--control", action="store_true", help="run those with replicas=0, and expect losses")
     parser.add_argument("--plans", action="store_true", help="only print the plans")
     options = parser.parse_args()
-    plans = [draw(seed) for seeds in options.seeds or [range(1, 201)] for seed in seeds]
+    if options.release and (options.losses or options.control):
+        parser.error("--losses and --control run only on the current code")
+    plans = choose_plans(options)
     if not plans:
         parser.error("the range has no seeds")
     if options.plans:
@@ -75,15 +107,17 @@ def main() -> int:
 
     if options.release:
         old_release.source(options.release)
-    without_tls = [plan for plan in plans if not plan.tls]
-    with_tls = [plan for plan in plans if plan.tls]
-    outcomes = play_all(without_tls, options.release, options.at_once)
+    under_load = [plan for plan in plans if isinstance(plan, LossPlan)]
+    without_tls = [plan for plan in plans if isinstance(plan, Plan) and not plan.tls]
+    with_tls = [plan for plan in plans if isinstance(plan, Plan) and plan.tls]
+    outcomes = play_all(under_load, None, max(options.at_once // LOAD_COST, 1))
+    outcomes += play_all(without_tls, options.release, options.at_once)
     outcomes += play_all(with_tls, options.release, max(options.at_once // TLS_COST, 1))
 
     counts = Counter(outcome.verdict for outcome in outcomes)
     print(", ".join(f"{count} {verdict}" for verdict, count in counts.items()))
-    if others := sorted(outcome.plan.seed for outcome in outcomes if outcome.verdict != PASSED):
-        print("not passed:", *others)
+    if others := [outcome.plan for outcome in outcomes if outcome.verdict != PASSED]:
+        print("not passed:", ", ".join(map(arguments_for, sorted(others, key=lambda plan: plan.seed))))
     return int(bool(others))
 
 
