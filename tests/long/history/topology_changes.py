@@ -1,8 +1,7 @@
 """Locks during topology changes: the slots of a cluster move, or a replica becomes the primary.
 
-No claims may overlap either way. Behind sentinels this holds because the replica has confirmed each lock.
-Renewals are not confirmed, and these leases are too short to outlast `SENTINEL FAILOVER`. So a planned
-failover follows the recipe in docs/failovers.md, "Replication lag". A crash meets the default settings.
+No claims may overlap either way. Behind sentinels this holds because, by default, the replica confirms each
+lock and each renewal. The leases are shorter than the time for which a replaced primary accepts writes.
 """
 
 from __future__ import annotations
@@ -63,13 +62,11 @@ def fail_over(group: LocalSentinels, event_counts: Counter[str], rng: random.Ran
     if killed:
         old_primary.kill()
     else:
-        raw(old_primary, "CONFIG", "SET", "min-replicas-to-write", 1)
         group.fail_over()
     eventually(lambda: group.primary is not old_primary, 60)
     if killed:
         old_primary.start()
     raw(old_primary, "REPLICAOF", replica.host, replica.port)
-    raw(old_primary, "CONFIG", "SET", "min-replicas-to-write", 0)
     # A sentinel that lags behind would revert the next failover.
     eventually(lambda: is_settled(group), 60, "the sentinels agree")
     event_counts["primary killed" if killed else "primary replaced"] += 1
@@ -77,7 +74,7 @@ def fail_over(group: LocalSentinels, event_counts: Counter[str], rng: random.Ran
 
 TOPOLOGIES: dict[str, tuple[Callable[[], Any], Callable[..., None], dict[str, Any], dict[str, int]]] = {
     "cluster": (lambda: LocalCluster(replicas=0), move_slots, {}, {"acquired": 200, "slot moved": 5}),
-    "sentinel": (lambda: LocalSentinels(replicas=1), fail_over, {"replicas": 1}, {"acquired": 100}),
+    "sentinel": (lambda: LocalSentinels(replicas=1), fail_over, {}, {"acquired": 100}),
 }
 """For each topology: how to start it, the fault to inject, the lock options, and the minimum event counts."""
 
