@@ -6,7 +6,7 @@ from libc.stdint cimport uint64_t
 cdef extern from "reply.h" nogil:
     enum: REDIS_OK
     enum: REDIS_REPLY_STRING, REDIS_REPLY_INTEGER, REDIS_REPLY_NIL, REDIS_REPLY_STATUS, REDIS_REPLY_ERROR
-    enum: REDIS_REPLY_PUSH, REDIS_REPLY_ATTR
+    enum: REDIS_REPLY_ARRAY, REDIS_REPLY_PUSH, REDIS_REPLY_ATTR
     ctypedef struct rb_reply:
         int type
         long long integer
