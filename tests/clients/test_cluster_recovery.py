@@ -12,9 +12,11 @@ import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, Node, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._clients.cluster import ClusterSeeds, ShardInfo
+from redbolt._clients.replicated_node import with_replicas
 from redbolt._engine.cluster import Cluster, cluster_of
 from redbolt._local.clients import send_command
 from redbolt._local.cluster import cluster_info
+from redbolt._redis.replicas import ALL_ONLINE
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -305,7 +307,8 @@ def test_known_servers_are_used_until_a_slow_dns_lookup_finishes(engine_kind, dn
     assert InBackground(lambda: server_of(lock, old)).result() is old[0]
 
     dns.is_up.set()
-    shard = cluster_of(lock.nodes[0]).shard_of(key_slot(b"b"))
+    [seed] = with_replicas(lock.nodes, ALL_ONLINE)
+    shard = cluster_of(seed).shard_of(key_slot(b"b"))
     eventually(lambda: shard.address == address(new[0]))
     eventually(lambda: server_of(lock, new) is new[0])
 
