@@ -101,7 +101,9 @@ class Application:
 
     def probe(self, name, node_timeout):
         """Read a lock on a connection that the application's other calls do not wait for."""
-        self._prober.do(lambda: self._module.Lock(self.client, name, node_timeout=node_timeout).locked())
+        # `install()` waits for no replica, and so shares its engine only with locks that do the same.
+        options = {"node_timeout": node_timeout, "replicas": 0 if self.kind == "install" else None}
+        self._prober.do(lambda: self._module.Lock(self.client, name, **options).locked())
 
     # ---- calls of each kind ----
 
