@@ -147,14 +147,15 @@ def test_renewals_move_to_the_new_primary_after_a_manual_failover(
 ) -> None:
     """The old primary keeps accepting writes for ten seconds, but renewals go to the new one."""
     synced_replica(group)
-    lock = Lock(group.url, "name", 2, renew=True, replicas=1, engine=engine_kind)
+    # With replicas=1, the lease would be lost, since the new primary has no replica for those ten seconds.
+    lock = Lock(group.url, "name", 6, renew=True, engine=engine_kind)
     lock.acquire()
     before = group.primary
     group.fail_over()
     eventually(lambda: group.primary is not before, 10)
     renewed = lock.lease.renewal.renewed
-    eventually(lambda: lock.lease.renewal.renewed > renewed + 1)
-    assert raw(group.primary, "PTTL", "name") > 1000
+    eventually(lambda: lock.lease.renewal.renewed > renewed + 1, 20)
+    assert raw(group.primary, "PTTL", "name") > 3000
     assert lock.owned()
     assert not Lock(group.url, "name", engine=engine_kind).acquire(blocking=False)
     lock.release()

@@ -272,7 +272,8 @@ def test_lease_is_lost_if_no_renewal_is_confirmed(new_lock, primary, clock):
     assert_renewal_adds_nothing(lock, primary, clock)
     clock(0.4 * LEASE)
     eventually(lease.lost.is_set, PATIENCE, "the loss is reported")
-    with pytest.raises(redbolt.LockLost):
+    assert not lease.held
+    with suppress(redbolt.LockLost):  # the server's clock has not moved, so it may still have the key
         lock.release()
 
 

@@ -61,8 +61,9 @@ def test_write_raises_outcome_unknown_unless_a_replica_confirms(new_stock, serve
     assert raw(replica, "GET", "stock:chair") == b"5"
 
     replica.pause()
-    with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
-        fail_fast.take({"chair": 1}, id="a")
+    for _ in range(2):
+        with pytest.raises(OutcomeUnknown, match="was made, but a failover can lose it: only 0 of 1"):
+            fail_fast.take({"chair": 1}, id="a")
     with pytest.raises(NodesUnavailable, match="only 0 of 1") as caught:
         fail_fast.take({"chair": 1}, id="b")  # the process now knows that the replica is missing
     assert not isinstance(caught.value, OutcomeUnknown)
