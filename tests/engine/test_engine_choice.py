@@ -48,7 +48,7 @@ def test_requested_engine_kind_is_used(engine_of, engine_kind: str) -> None:
     module = type(engine).__module__
     assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._pure")
     assert type(engine.votes()).__module__.split(".")[:2] == module.split(".")[:2]
-    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind)._lock_engine
+    assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind, replicas=0)._lock_engine
 
 
 def test_the_native_engine_is_compiled() -> None:

@@ -63,7 +63,7 @@ def grows_during_iteration(collection, add):
 def test_engines_follow_a_slot_move_while_another_lock_is_created(engine_kind, addresses):
     url = cluster_url(addresses[0])
     lock = redbolt.Lock(url, "moving", engine=engine_kind)
-    cluster = cluster_of(redbolt.Node.from_url(url))
+    cluster = cluster_of(lock._lock_engine.nodes[0])
     names = (f"name {number}" for number in range(100))
 
     with grows_during_iteration(cluster._engines, lambda: redbolt.Lock(url, next(names), engine=engine_kind)):

@@ -92,12 +92,7 @@ def test_no_replica_is_assumed_for_five_minutes_if_the_count_is_refused(primary,
 
 @each_error
 @pytest.mark.parametrize("replicas", [None, 1])
-def test_sale_is_not_reported_as_unchanged_if_wait_fails(
-    primary, replica, new, clock, request, replicas, error
-):
-    if replicas and error.startswith(("READONLY", "OOM", "MISCONF", "NOREPLICAS", "LOADING")):
-        reason = "with replicas=n, this error of WAIT passes for a rejection of the sale"
-        request.applymarker(pytest.mark.xfail(reason=reason, raises=redbolt.NodesUnavailable, strict=True))
+def test_sale_is_not_reported_as_unchanged_if_wait_fails(primary, replica, new, clock, replicas, error):
     stock = new("Stock", replicas=replicas, replica_timeout=10, node_timeout=5)
     stock.set({"apple": 10})
     primary.proxy.wait_error = error

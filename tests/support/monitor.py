@@ -8,6 +8,12 @@ from .clients import Client, HasAddress, raw
 from .resp import OK
 
 
+def _counts_replicas(argv: tuple[str, ...]) -> bool:
+    """Whether this is part of the count of the replicas, which joins whatever write is sent once a second."""
+    is_script = argv[0] == "EVAL" and "'replication'" in argv[1]
+    return is_script or argv in ((".INFO", "replication"), (".WAIT", "0", "0"))
+
+
 class Monitor:
     """Records the commands that a server runs, including those that scripts call."""
 
@@ -45,7 +51,7 @@ class Monitor:
             commands.append(
                 (float(line.split()[0].lstrip(b"+")), ("." * is_from_script + name.upper(), *arguments))
             )
-        return [(at, argv) for at, argv in commands if argv[0] != "ECHO"]
+        return [(at, argv) for at, argv in commands if argv[0] != "ECHO" and not _counts_replicas(argv)]
 
     def close(self) -> None:
         self._client.__exit__()

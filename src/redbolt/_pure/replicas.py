@@ -266,13 +266,13 @@ class Confirmations:
 
     def _handle_failed_wait(self, error: bytes) -> None:
         text = text_of(error) or "the reply to WAIT is not a number"
-        if self._replicas.is_fixed:
-            self.release((FAULT, 0, text))
-        elif not error or rules.is_wait_refused(error, self._replicas.has_waited):
-            self._do_without_wait(text)
-        else:
+        if error and not rules.is_wait_refused(error, self._replicas.has_waited):
             # Without the prefix, the error could pass for a rejection of the write.
             self.release((FAULT, 0, NOT_CONFIRMED + text))
+        elif self._replicas.is_fixed:
+            self.release((FAULT, 0, text))
+        else:
+            self._do_without_wait(text)
 
     def note_hang_up(self) -> bool:
         """Handle a disconnect in place of a WAIT's reply. Return whether it came from a proxy."""

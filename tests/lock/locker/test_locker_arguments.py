@@ -159,8 +159,8 @@ def test_locker_defaults_match_the_documentation() -> None:
         "blocking_timeout": None,
     }
     assert defaults(Locker.release) == defaults(Locker.extend) == {}
-    constructor_defaults = {"prefix": "", "node_timeout": None, "engine": None, "restart_grace": None}
-    assert defaults(Locker.__init__) == constructor_defaults
+    unset = dict.fromkeys(("node_timeout", "engine", "restart_grace", "replicas"))
+    assert defaults(Locker.__init__) == {"prefix": "", **unset}
 
 
 def test_locker_accepts_a_url_node_or_client(engine_kind: str, valkeys: LocalNodes) -> None:
