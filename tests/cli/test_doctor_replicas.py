@@ -160,7 +160,7 @@ def test_proxy_that_hangs_up_on_wait_gets_a_hint_only_with_a_replica(pair, tmp_p
 
 @pytest.mark.slow
 @pytest.mark.optional
-def test_kvrocks_with_a_replica_is_waited_for_by_default(kvrocks, tmp_path):  # noqa: F811
+def test_kvrocks_with_a_replica_is_advised_a_fixed_number_which_works(kvrocks, tmp_path):  # noqa: F811
     assert doctor(kvrocks) == [({"online": 0, "awaited": None}, [])]
 
     port = free_port(set())
@@ -172,7 +172,9 @@ def test_kvrocks_with_a_replica_is_waited_for_by_default(kvrocks, tmp_path):  # 
         raw(f"redis://{HOST}:{port}", "SLAVEOF", HOST, kvrocks.rpartition(":")[2])
         eventually(lambda: raw(kvrocks, "INFO", "replication")["connected_slaves"], 30)
 
-        assert doctor(kvrocks) == [({"online": 1, "awaited": True}, [])]
-        with redbolt.Lock(kvrocks, "name", blocking_timeout=10):
+        [(report, [hint])] = doctor(kvrocks)
+        assert report == {"online": 1, "awaited": False}
+        assert "Pass replicas=n" in hint
+        with redbolt.Lock(kvrocks, "name", replicas=1, replica_timeout=5, blocking_timeout=10):
             assert raw(f"redis://{HOST}:{port}", "EXISTS", "name")
         redbolt.close()

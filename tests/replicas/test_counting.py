@@ -59,7 +59,7 @@ def test_write_waits_for_the_slowest_replica(primary, replica, lock):
     primary.add_replica()
     with primary.expect_wait(replica):
         use(lock)
-    assert set(primary.proxy.waits) == {2}
+    assert set(primary.proxy.waits[1:]) == {2}  # the first only tests the command
 
 
 def test_count_does_not_fall_when_a_replica_leaves_since_it_may_be_promoted(primary, replica, lock, clock):

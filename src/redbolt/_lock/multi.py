@@ -35,7 +35,6 @@ from redbolt._operations.acquire import raise_timeout
 from redbolt._operations.extend import reacquire
 from redbolt._operations.ownership import is_held_by
 from redbolt._operations.queries import is_owner
-from redbolt._operations.replication import needs_own_replicas
 from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["MultiBase"]
@@ -162,7 +161,7 @@ class MultiBase[L: LockBase](MultiLockBase[L]):
             profile = lock._lock_profile
             if profile is first._lock_profile:
                 continue
-            if needs_own_replicas(lock._lock_engine, first._lock_engine):
+            if profile.options.replicas != first._lock_profile.options.replicas:
                 raise ValueError("the locks of a transaction must have the same settings for replicas")
             if profile.raw_options["node_timeout"] not in (
                 None,

@@ -128,6 +128,7 @@ def count_permits(
 ) -> Operation[int]:
     """Return the number of available permits, after setting the total to ``permits`` if given."""
     new_total = b"" if permits is None else b"%d" % check_permits(permits)
+    arguments = new_total, *lock._lock_layout.extra
     return (
-        yield from query_number(engine, lock._lock_spec, PERMIT_COUNT, new_total, *lock._lock_layout.extra)
+        yield from query_number(engine, lock._lock_spec, PERMIT_COUNT, *arguments, writes=bool(new_total))
     )

@@ -70,12 +70,17 @@ class ReplicaState:
             if self.vouched_ns[0] < 0:  # a failover is under way; its replica may have left already
                 count += 1
             self.missing_since_ns = 0
+        elif prompt >= self.count and now > self.missed_ns + rules.COUNT_INTERVAL_NS:
+            self.missing_since_ns = 0
         self.update(count, now + interval_ns)
         self.version = version
 
     def gives_up(self, confirmed: int) -> bool:
         """Record that too few replicas answer. If the stall is over, lower the count and return True."""
-        now = self.missed_ns = now_ns()
+        now = now_ns()
+        if now > self.missed_ns + rules.RETEST_NS:
+            self.missing_since_ns = 0
+        self.missed_ns = now
         since_ns = self.missing_since_ns = self.missing_since_ns or now
         if self.is_fixed or now < since_ns + rules.STALL_NS or self.vouched_ns[0] < since_ns + rules.VOUCH_NS:
             return False
@@ -101,6 +106,9 @@ class ReplicaCommand(Request):
         """Pass on the fault of a connection that has ended."""
         self.owner.release(result)
 
+    def resend_after_reconnect(self, conn: Connection) -> None:
+        """Do nothing: a resent write brings its own WAIT."""
+
 
 class Confirmations:
     """The votes that one connection holds back."""
@@ -113,6 +121,7 @@ class Confirmations:
         self._wanted = 0  # the node's count, for as long as the connection leads to the current address
         self._timeout_ns = 0
         self._is_counting = self._has_wait = self._needs_wait = False
+        self.is_probing = False  # an event loop's requests are held back for the first WAIT
 
     def _version(self) -> int:
         lookup = self._conn._lookup
@@ -126,6 +135,14 @@ class Confirmations:
         if self._replicas.is_fixed or self._version() == self._replicas.version:
             self._wanted = self._replicas.count
         return self._wanted
+
+    def _may_be_proxy(self) -> bool:
+        return not self._replicas.has_waited and self._conn.node.config.discovery is None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a WAIT is in flight."""
+        return self._has_wait
 
     # ---- sending ----
 
@@ -157,13 +174,19 @@ class Confirmations:
         """Return the WAIT to send after the queued commands, or nothing. The caller holds the mutex."""
         if not self._needs_wait or self._has_wait:
             return b""
+        if self.is_probing and self._conn.pending_replies:
+            return b""
+
         self._needs_wait = False
         self._has_wait = True
-        self._conn.pending_replies.append((ReplicaCommand(self, True, self._timeout_ns), 0, 0))
-        digits = b"%d" % self._count()
+        size = 1 if self.is_probing else 0  # an empty backlog would not hold requests back
+        self._conn.backlog += size
+        self._conn.pending_replies.append((ReplicaCommand(self, True, self._timeout_ns), 0, size))
+        digits = b"0" if self._may_be_proxy() else b"%d" % self._count()
         return self._replicas.wait_format % (len(digits), digits)
 
-    def _send_wait(self) -> None:
+    def send_wait(self) -> None:
+        """Send a WAIT now, if one is needed and allowed."""
         conn = self._conn
         with conn.lock:
             if wait := self.next_wait():
@@ -180,18 +203,23 @@ class Confirmations:
         request.held_nodes |= 1 << self._index
         request.allow_time_for_wait(now_ns() + self._timeout_ns)
         self._held.append((request, result))
+        if self._may_be_proxy() and self._conn.conn_set.loop_connections is not None:
+            self._set_probing(True)
         if not self._has_wait:
             self._needs_wait = True
-            self._send_wait()
+            self.send_wait()
         return True
+
+    def _set_probing(self, is_probing: bool) -> None:
+        self.is_probing = is_probing
+        self._conn.backlog_soft_limit = -1 if is_probing else type(self._conn).backlog_soft_limit
 
     def release(self, fault: NodeResult | None = None) -> None:
         """Count the votes that were held back, or this fault in their place."""
         held = self._held
         self._held = []
         for request, result in held:
-            if request.confirmations is not None:
-                request.confirmations.pop(self._index, None)
+            request.forget_confirmations(self._index)
             request.count_vote(self._index, fault or result)
 
     def _keep_holding(self, fault: NodeResult) -> None:
@@ -219,6 +247,8 @@ class Confirmations:
             return
 
         self._has_wait = False
+        if self.is_probing:
+            self._set_probing(False)
         self._held = [
             (request, result)
             for request, result in self._held
@@ -230,7 +260,7 @@ class Confirmations:
             self._handle_failed_wait(error)
         if self._held:
             self._needs_wait = True
-        self._send_wait()
+        self.send_wait()
 
     def _handle_count(self, command: ReplicaCommand, number: int, error: bytes) -> None:
         self._is_counting = False
@@ -251,11 +281,9 @@ class Confirmations:
         replicas = self._replicas
         replicas.has_waited = True
         wanted = self._count()
-        if not self._held:  # a WAIT after a refusal has had nothing to confirm
-            return
-
         if confirmed >= wanted:
-            replicas.missing_since_ns = 0
+            if self._held:  # a WAIT after a refusal may have had nothing to confirm
+                replicas.missing_since_ns = 0
             self.release()
         elif self._is_outdated():
             self.release((FAULT, 0, PRIMARY_REPLACED))
@@ -276,8 +304,9 @@ class Confirmations:
 
     def note_hang_up(self) -> bool:
         """Handle a disconnect in place of a WAIT's reply. Return whether it came from a proxy."""
-        is_proxy = not self._replicas.has_waited and self._conn.node.config.discovery is None
+        is_proxy = self._may_be_proxy()
         if is_proxy:
+            self._conn.should_reconnect |= self.is_probing  # for the requests that were held back
             self._do_without_wait("the server closed the connection")
         return is_proxy
 

@@ -13,9 +13,12 @@ With ``replicas=n``, enough means n. By default it means all that are online:
    same address, it only raises the count. If a sentinel reports a failover, the first count is one higher,
    since the promoted replica may have left already.
 4. After `STALL_NS` without a full confirmation, the count falls to the replicas that answer. Behind Sentinel,
-   half of the sentinels must first have named this primary late in the stall.
+   half of the sentinels must first have named this primary late in the stall. A stall also ends if no WAIT
+   has failed for a second and the count is complete, or if none has failed for `RETEST_NS`.
 5. For `RETEST_NS`, a server that refuses WAIT is treated as having no replicas. So is one that refuses the
    count, except that one replica is assumed behind Sentinel and in a cluster.
+6. A proxy may hang up on WAIT. So at a plain address, the first one asks for no replica, and is answered at
+   once. An event loop sends it alone, and holds back its other requests meanwhile.
 
 `redbolt._operations.replication` has what an operation does after a stall or a failover.
 """
