@@ -158,6 +158,18 @@ def latch(scene):
             call()
 
 
+def read_counters(scene):
+    with scene.does_not_wait():
+        assert scene.new("PlainSemaphore", "plain").available() == 0
+        assert scene.new("CountDownLatch", "latch").count() == 0
+        assert lock_of(scene, "Semaphore").available() == 2
+
+
+def set_permits(scene):
+    with scene.waits():
+        lock_of(scene, "Semaphore").set_permits(3)
+
+
 def opted_out_lock(scene):
     with scene.does_not_wait(), lock_of(scene, "Lock", replicas=0) as lock:
         assert lock.extend(10)
@@ -232,12 +244,13 @@ ROWS = {
     "once": partial(job, "once", {"every": "1h"}),
     "idempotent": partial(job, "idempotent", {}),
     **{row.__name__: row for row in (nested_call, locker, multi_lock, transaction, leader)},
-    **{row.__name__: row for row in (plain_semaphore, latch)},
+    **{row.__name__: row for row in (plain_semaphore, latch, set_permits)},
     # These do not wait.
     **{
         row.__name__: row for row in (opted_out_lock, opted_out_locker, opted_out_stock, quorum, rate_limiter)
     },
     **{f"plain_release-{each}": partial(plain_release, each) for each in ("Lock", "ReentrantLock")},
+    "read_counters": read_counters,
     "install": partial(redis_py_lock, True),
     "compat": partial(redis_py_lock, False),
 }

@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._lock.attributes import remade
-from tests.replicas.calls import LEASE, module_of
+from tests.replicas.calls import LEASE, module_of, write_in_transaction
 
 pytestmark = pytest.mark.heavy
 
@@ -113,3 +113,12 @@ def test_locker_from_a_pickle_of_an_earlier_release_waits_for_replicas(primary, 
     locker = pickle.loads(pickle.dumps(locker))
     with primary.expect_wait(replica):
         assert actors.do(lambda: locker.acquire("name", LEASE))
+
+
+@each_pair
+def test_transaction_refuses_locks_with_different_replicas(primary, replica, actors, first, second):
+    module = module_of(actors)
+    locks = module.Lock(primary.url, "a", replicas=first), module.Lock(primary.url, "b", replicas=second)
+    with pytest.raises(ValueError, match="same settings for replicas"):
+        write_in_transaction(actors, module.MultiLock(*locks))
+    assert not primary.ask("EXISTS", "counter")

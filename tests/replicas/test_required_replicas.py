@@ -1,8 +1,9 @@
-"""A `Stock` with ``replicas=n`` stops deducting once it knows that too few replicas answer."""
+"""With ``replicas=n``, calls fail early once they know that too few replicas answer."""
 
 import pytest
 
 import redbolt
+from tests.replicas.calls import LEASE, as_callback
 
 pytestmark = pytest.mark.heavy
 
@@ -28,3 +29,17 @@ def test_stock_refuses_before_it_deducts_until_the_replica_is_back(primary, repl
     primary.speed_up(clock, 0)
     getattr(stock, method)(CART, id="second")
     assert new("Stock", url=replica.server.url, replicas=0).available("apple") == 8
+
+
+def test_once_does_not_repeat_a_release_that_lacks_only_its_replica(primary, replica, actors, clock):
+    def work():
+        replica.kill()
+        primary.proxy.packets.clear()
+        primary.speed_up(clock, 6)
+
+    job = redbolt.once(
+        primary.url, "job", "1h", timeout=LEASE, replicas=1, replica_timeout=5, node_timeout=20
+    )
+    with pytest.raises(redbolt.ReleaseUnconfirmed, match="0 of 1 replicas"):
+        actors.do(job(as_callback(actors, work)))
+    assert primary.proxy.waits == [1]

@@ -161,3 +161,28 @@ def test_call_fails_without_a_replica_if_most_sentinels_are_silent(
     with primary.on_stall(pass_the_stall), pytest.raises(redbolt.NodesUnavailable, match="0 of 1 replicas"):
         attempt.acquire()
     eventually(lambda: not primary.ask("EXISTS", "a"))
+
+
+def test_rejected_attempt_is_resent_to_a_new_primary_that_is_known_to_lack_replicas(
+    primary, replica, sentinels, actors
+):
+    attempt = warm_attempt(actors, "Lock", sentinels, replica)
+    other = redbolt.Lock(sentinels.url, "other", node_timeout=20)
+
+    def uses_new_primary():
+        with other:
+            return raw(replica.server, "EXISTS", "other")
+
+    def fail_over(argv):
+        if argv[0] == b"SET":
+            primary.proxy.on_command = lambda argv: None
+            sentinels.promote(replica)
+            for each in sentinels:
+                each.wait_until_heard()
+            eventually(uses_new_primary)
+            argv[:] = b"EVAL", b"return {err = 'READONLY The primary was demoted.'}", b"0"
+
+    primary.proxy.on_command = fail_over
+    assert attempt.acquire()
+    assert attempt.is_held_on(replica.server)
+    attempt.release()

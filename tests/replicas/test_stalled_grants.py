@@ -76,3 +76,37 @@ def test_renewal_outlasts_a_node_timeout_while_it_waits_for_the_replica(primary,
         eventually(lambda: lock.left() > LEASE / 2)
         writes = [argv for argv in primary.proxy.commands if argv[0] == b"EVALSHA" or argv[0] == b"SET"]
         assert len(writes) <= 2  # the first may have had to load its script
+
+
+def test_permit_of_a_plain_semaphore_is_granted_after_a_stall(primary, replica, new, clock):
+    semaphore = new("PlainSemaphore", "name")
+    semaphore.set_permits(2)
+    replica.kill()
+
+    with primary.on_stall(lambda: clock(2)):
+        assert semaphore.acquire(blocking=False)
+    assert semaphore.available() == 1
+
+
+@pytest.mark.parametrize("holder_lease", [2, LEASE])
+@pytest.mark.usefixtures("untimed_turns")
+def test_release_succeeds_if_its_hand_off_stalls_beyond_the_next_lease(
+    primary, replica, new, clock, background, holder_lease
+):
+    holder = new("Lock", "name", holder_lease, node_timeout=1)
+    waiter = new("Lock", "name", 2, node_timeout=1)
+
+    def use_waiter():
+        with waiter:
+            return True
+
+    assert holder.acquire()
+    waiting = background.submit(use_waiter)
+    eventually(lambda: holder._wait_queue.waiters)
+    replica.kill()
+    primary.proxy.packets.clear()
+    primary.speed_up(clock)
+
+    holder.release()
+    assert primary.is_stalled()
+    assert waiting.result(10)
