@@ -24,7 +24,7 @@ def is_quick(source: str, name: str) -> bool:
 def test_each_contract_rule_cites_existing_tests_including_a_quick_test() -> None:
     sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
     known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}
-    assert len(RULES) == 22
+    assert len(RULES) == 23
     for rule in RULES:
         named = re.findall(r"`(test_\w+)`", rule)
         assert set(named) <= set(known), rule

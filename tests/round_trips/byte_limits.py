@@ -57,6 +57,10 @@ TEXTS = {
 # depends on the scheduler, so any of its operations may send this text, which does not count as bytes.
 LATE_UNDOS = {"RedLock": "release", "ReentrantRedLock": "reentrant_undo"}
 
+# A connection counts the server's replicas once a second, with a text that is pipelined and so has no
+# fallback. Tests move the clock, so any operation may send this text, which does not count as bytes.
+PERIODIC_TEXTS = {"count_replicas"}
+
 # The limits are about a tenth above the measured bytes, or a third if the operation waits. An operation on a
 # held lock includes the acquire and the release, and one on a `Stock` includes an `add`.
 LIMITS = {

@@ -11,7 +11,7 @@ from tests.support import resp
 from tests.support.actors import APIS
 from tests.support.clients import Client, eventually
 
-from .byte_limits import LATE_UNDOS, LIMITS, POLLS_PER_SECOND, TEXTS, UPKEEP_PER_SECOND
+from .byte_limits import LATE_UNDOS, LIMITS, PERIODIC_TEXTS, POLLS_PER_SECOND, TEXTS, UPKEEP_PER_SECOND
 from .byte_meter import LOADS, ByteMeter, digest_of
 from .byte_operations import OPERATIONS, QUORUM_LOCKS
 from .byte_traffic import measuring
@@ -43,6 +43,7 @@ def faults_of(subject, name, traffic):
     operation = OPERATIONS[subject][name]
     allowed = allowed_texts(subject, name)
     undos = {LATE_UNDOS[subject]} if subject in LATE_UNDOS else set()
+    uncounted = undos | PERIODIC_TEXTS
     # The renewal's clock jump makes a server that answers after the quorum look silent.
     may_reconnect = subject in QUORUM_LOCKS and name == "renewal"
     per_second = POLLS_PER_SECOND if operation.waits else UPKEEP_PER_SECOND
@@ -50,12 +51,12 @@ def faults_of(subject, name, traffic):
 
     for meter in traffic.meters:
         texts = meter.repeated_texts()
-        for script in texts.keys() - allowed - undos:
+        for script in texts.keys() - allowed - uncounted:
             yield f"sends {script} as text, {texts[script]} times in {traffic.operations} operations"
         if not operation.waits:  # what a waiter sends depends on how far it gets
             for script in allowed - texts.keys():
                 yield f"no longer sends {script} as text; update TEXTS, and lower the limit"
-        if (sent := meter.steady_bytes(without_texts=undos) / traffic.operations) > limit:
+        if (sent := meter.steady_bytes(without_texts=uncounted) / traffic.operations) > limit:
             yield f"sends {sent:.0f} bytes, but may send {limit:.0f}"
         if meter.connections > MAX_CONNECTIONS * operation.processes and not may_reconnect:
             yield f"opens {meter.connections} connections"
