@@ -118,21 +118,20 @@ def test_silent_connection_is_replaced_although_its_wait_is_unanswered(primary, 
 
 @pytest.mark.slow
 def test_attempts_that_a_takeover_interrupts_are_undone_on_the_new_primary(actors):
-    with LocalCluster(1, 2, node_timeout=30) as cluster, ThreadPoolExecutor(1) as pool:
-        old, successor, lagging = cluster
+    def use(name):
+        with actors.lock_on(cluster.url, "{b}" + name, node_timeout=None, blocking_timeout=5):
+            return raw(successor, "EXISTS", "{b}" + name)
+
+    with LocalCluster(3, 2, node_timeout=30) as cluster, ThreadPoolExecutor(8) as pool:
+        old, successor, lagging = list(cluster)[::3]  # the shard of the hash tag
         eventually(lambda: str(replication_info(old)).count("'online'") == 2, 20)
-        lock = actors.lock_on(cluster.url, node_timeout=20)
-        with lock:
-            lagging.pause()
+        with actors.lock_on(cluster.url, "{b}", node_timeout=20):
+            pass
         eventually(lambda: not raw(successor, "DBSIZE"))
+        lagging.pause()
 
-        def take_over():
-            eventually(lambda: raw(successor, "DBSIZE"))
-            raw(successor, "CLUSTER", "FAILOVER", "TAKEOVER")
-
-        takeover = pool.submit(take_over)
-        assert lock.acquire(blocking_timeout=10)
-        takeover.result()
-        assert raw(successor, "EXISTS", "name")
-        lock.release()
+        results = pool.map(use, "abcdefgh")
+        eventually(lambda: raw(successor, "DBSIZE") == 8)
+        raw(successor, "CLUSTER", "FAILOVER", "TAKEOVER")
+        assert all(results)
         redbolt.close()

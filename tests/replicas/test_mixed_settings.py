@@ -115,8 +115,8 @@ def test_locker_from_a_pickle_of_an_earlier_release_waits_for_replicas(primary, 
         assert actors.do(lambda: locker.acquire("name", LEASE))
 
 
-@each_pair
-def test_transaction_refuses_locks_with_different_replicas(primary, replica, actors, first, second):
+@pytest.mark.parametrize(("first", "second"), [(None, 0), (0, None)])
+def test_transaction_refuses_locks_with_different_replicas(primary, actors, first, second):
     module = module_of(actors)
     locks = module.Lock(primary.url, "a", replicas=first), module.Lock(primary.url, "b", replicas=second)
     with pytest.raises(ValueError, match="same settings for replicas"):
