@@ -20,7 +20,7 @@ def test_replies_that_wait_in_several_records_are_not_overdue(valkey, tmp_path, 
     monkeypatch.setattr("redbolt._pure.maintenance._MAINTENANCE_TIMEOUT_NS", 30_000_000_000)
     with TlsProxy(valkey, Certificate(tmp_path)) as front, FaultProxy((front.host, front.port)) as proxy:
         url = front.url.replace(f":{front.port}", f":{proxy.port}")
-        assert not redbolt.Lock(url, "name", engine="pure", node_timeout=30).locked()
+        assert not redbolt.Lock(url, "name", engine="pure", node_timeout=30, replicas=0).locked()
         engine = engine_of(url)
         (link,) = proxy._links
         proxy.hold("down")
