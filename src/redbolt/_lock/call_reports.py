@@ -55,7 +55,7 @@ class CallReport:
         type_name = type(self._source).__name__
 
         faults: dict[str, str] = {}
-        if outcome in ("failed", "unknown"):
+        if outcome in ("failed", "unknown", "data_loss"):
             faults = lock._node_faults() | getattr(error, "causes", {})
             # Use the type name: event names become metric labels, and limiter keys often identify users.
             events.notify(events.observers, Event("failed", type_name, type_name, seconds, 0, faults, lock))
@@ -72,4 +72,6 @@ class CallReport:
 def _outcome_of(error: BaseException) -> Outcome:
     if not isinstance(error, Exception) or is_interrupt(error):
         return "interrupted"
+    if isinstance(error, errors.LockError) and error._is_data_loss:
+        return "data_loss"
     return next((outcome for kind, outcome in _OUTCOMES.items() if isinstance(error, kind)), "interrupted")
