@@ -1,6 +1,10 @@
 """Fixtures for `Stock`."""
 
+from functools import partial
+
 import pytest
+
+from tests.stock.helpers import in_new_process
 
 
 @pytest.fixture
@@ -16,3 +20,9 @@ def new_stock(actors, valkey, request):
         return actors.classes.Stock(url, **{"engine": actors.engine_kind, "node_timeout": 5} | options)
 
     return make
+
+
+@pytest.fixture
+def new_worker(new_stock):
+    """Like `new_stock`, but each stock behaves as if it were in a process of its own."""
+    return lambda *url, **options: in_new_process(partial(new_stock, *url, **options))

@@ -3,6 +3,8 @@
 import pytest
 import redis
 
+from redbolt._base.evictions import eviction_check_for
+from redbolt._stock.history import history_for
 from tests.support.clients import eventually
 
 HOLDS_KEY = "redbolt_stock:{stock:}:holds"
@@ -37,3 +39,11 @@ def expire(stock, *ids):
     for id in ids:
         stock.extend(id, MIN_TTL)
     eventually(lambda: stock.order(ids[-1]).state == "expired", what="the reservations have expired")
+
+
+def in_new_process(make_stock):
+    """Return a stock that knows nothing of what other stocks have done or checked, as in another process."""
+    make_stock()._lock._lock_profile.stocks.clear()
+    history_for.cache_clear()
+    eviction_check_for.cache_clear()
+    return make_stock()

@@ -12,7 +12,7 @@ from redbolt._stock import profile
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
-from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, reported_count
+from tests.support.stock_model import EPOCH, MILLISECOND, Model, RandomCalls, outcome, reported_count
 
 HOLDS_KEY = "redbolt_stock:{stock:}:holds"
 STATES_KEY = "redbolt_stock:{stock:}:articles"
@@ -31,17 +31,6 @@ def options(request, monkeypatch):
     """Stock options. Sales either take the fast path where possible, or always sweep abandoned items."""
     monkeypatch.setattr(profile, "_INSPECTION_INTERVAL_NS", 10**12 if request.param == "usual" else 0)
     return {"log": "log"} if request.param == "logged" else {}
-
-
-def outcome(target, name, arguments):
-    try:
-        result = getattr(target, name)(**arguments)
-    except redbolt.LockError as error:
-        return type(error), getattr(error, "short", None), getattr(error, "state", None)
-
-    if name == "reservations":  # reservations with the same expiry time may come in any order
-        return [order.until for order in result], {order.id: order for order in result}
-    return result
 
 
 def log_of(node):

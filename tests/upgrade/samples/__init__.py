@@ -2,6 +2,7 @@
 
 ``RELEASE.json`` has Redis keys, SQL tables and ZooKeeper nodes. ``RELEASE.pickles.gz`` has the pickles of
 the expressions in `objects`, by kind of server. Neither needs the release, its libraries or git.
+``format-9.json`` has the keys that `writers.stock_histories` writes.
 """
 
 import gzip

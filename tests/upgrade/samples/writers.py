@@ -120,6 +120,20 @@ def adjusted_stock(url):
     shop.adjust({"chair": -2}, id="broken")
 
 
+def stock_histories(url):
+    """The keys of format version 9: one stock that was resumed, and one that is stopped."""
+    client = redis.from_url(url)
+    for prefix in "resumed:", "stopped:":
+        shop = redbolt.Stock(url, prefix, **PATIENT)
+        shop.add({"chair": 9})
+        client.delete(*client.keys(f"*{{{prefix}}}:checks:*"))
+        shop.add({"chair": 1})
+
+    shop = redbolt.Stock(url, "resumed:", **PATIENT)
+    assert shop.resume()
+    shop.set({"chair": 10})
+
+
 @since("0.1.0-4")
 def bookings(url):
     assert redbolt.RateLimiter(url, "sms", "5/h", **PATIENT).acquire(3)

@@ -1,0 +1,111 @@
+"""A stock refuses sales while its server is full and evicts keys, since order ids may be among them."""
+
+import pytest
+
+from redbolt import SetupError
+from redbolt._base import events
+from redbolt.local import LocalNodes
+from tests.stock.helpers import assert_raises
+from tests.support.actors import each_api
+from tests.support.clients import raw
+from tests.support.data_loss import Snapshot, evicting, logged_errors
+
+CHAIR = {"chair": 1}
+
+
+@pytest.fixture
+def stock(new_worker, node):
+    stock = new_worker(node.url)
+    stock.add({"chair": 10})
+    stock.reserve(CHAIR, id="held")
+    return stock
+
+
+def assert_refused(call, *arguments, **options):
+    error = assert_raises(SetupError, call, *arguments, **options)
+    assert "the server is full and evicts keys" in str(error)
+
+
+@each_api
+def test_full_server_refuses_only_new_sales(stock, node, clock, caplog, monkeypatch):
+    calls = []
+    monkeypatch.setattr(events, "call_observers", (calls.append,))
+    monkeypatch.setattr(events, "has_observers", True)
+
+    with evicting(node):
+        clock(1)
+        assert_refused(stock.take, CHAIR)
+        assert stock.reserve(CHAIR, id="held") == {"chair": 9}
+        stock.confirm("held")
+        assert stock.add(CHAIR) == {"chair": 10}
+        assert_refused(stock.reserve, CHAIR, id="new")
+
+    assert len(logged_errors(caplog)) == 1
+    assert [call.outcome for call in calls] == ["data_loss", "done", "done", "done", "data_loss"]
+
+
+@pytest.mark.parametrize("remedy", ["more memory", "no limit", "deleted keys", "noeviction"])
+def test_server_with_room_again_sells_without_resume(stock, node, clock, remedy):
+    with evicting(node) as limit:
+        clock(1)
+        assert_refused(stock.take, CHAIR)
+        match remedy:
+            case "more memory":
+                raw(node, "CONFIG", "SET", "maxmemory", limit * 5 // 4)
+            case "no limit":
+                raw(node, "CONFIG", "SET", "maxmemory", 0)
+            case "deleted keys":
+                raw(node, "DEL", *raw(node, "KEYS", "filler:*"))
+            case "noeviction":
+                raw(node, "CONFIG", "SET", "maxmemory", limit * 21 // 20)
+                assert_refused(stock.take, CHAIR)
+                raw(node, "CONFIG", "SET", "maxmemory-policy", "noeviction")
+
+        assert stock.take(CHAIR) == {"chair": 8}
+
+
+def test_nearly_full_server_that_has_evicted_nothing_sells(stock, node, clock):
+    with evicting(node) as limit:
+        raw(node, "CONFIG", "SET", "maxmemory", limit * 21 // 20)
+        raw(node, "CONFIG", "RESETSTAT")
+        clock(1)
+        assert stock.take(CHAIR) == {"chair": 8}
+
+
+def test_evicted_evidence_is_no_lasting_stop(server_clock, stock, node, clock):
+    server_clock.ms -= 1001  # the server must not seem to have started since the last check
+    with evicting(node):
+        raw(node, "DEL", *raw(node, "KEYS", "*:checks:*"))  # as an eviction would
+        stock.confirm("held")
+        stock.add(CHAIR)
+
+    clock(1)
+    assert stock.take(CHAIR) == {"chair": 9}
+
+
+def test_evictions_after_a_crash_do_not_excuse_its_loss(new_worker, clock):
+    with LocalNodes() as [server]:
+        stock = new_worker(server.url)
+        stock.add(CHAIR)
+        snapshot = Snapshot(server)
+        stock.add(CHAIR)
+        server.kill()
+        server.start()
+        snapshot.restore()
+        with evicting(server):
+            pass
+
+        with pytest.raises(SetupError, match="has lost changes"):
+            stock.take(CHAIR)
+
+
+def test_opt_out_sells_on_a_full_server(stock, new_stock, node):
+    with evicting(node):
+        assert new_stock(node.url, fail_on_data_loss=False).take(CHAIR) == {"chair": 8}
+
+
+def test_user_without_info_sells_on_a_full_server(stock, new_worker, node):
+    raw(node, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "+@all", "-info")
+    clerk = new_worker(node.url.replace("//", "//clerk:secret@"), replicas=0)
+    with evicting(node):
+        assert clerk.take(CHAIR) == {"chair": 8}
