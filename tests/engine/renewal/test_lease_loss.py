@@ -558,19 +558,23 @@ def test_extend_succeeds_while_renewals_are_in_flight(deployment: ProxiedDeploym
 
 @pytest.mark.timing
 def test_a_renewal_does_not_shorten_an_extended_lease(deployment: ProxiedDeployment, clock) -> None:
-    """The next renewal is due when two thirds of a regular lease are left."""
+    """The next renewal is due when two thirds of a regular lease are left. With several servers, a heartbeat
+    may come as soon as less than a regular lease is left.
+    """
+    quiet_seconds = 39 if len(deployment.servers) == 1 else 27
     with make_renewed_lock(deployment) as lock:
         clock(5)
         lock.extend(60, replace_ttl=True)
         with timing_check():
             assert lock.left() > 59 - TOLERANCE
         eventually(lambda: has_full_ttl(deployment, lease=60))
-        clock(39)
+        before = stable_count(lambda: renewal_count(lock))
+        clock(quiet_seconds)
         with timing_check():
-            assert stable_count(lambda: renewal_count(lock)) == 0
-            assert lock.left() > 20 - TOLERANCE
-        clock(1.5)
-        wait_for_renewal(lock, 1)
+            assert stable_count(lambda: renewal_count(lock)) == before
+            assert lock.left() > 59 - quiet_seconds - TOLERANCE
+        clock(40.5 - quiet_seconds)
+        wait_for_renewal(lock, before + 1)
         assert lock.left() < 30
         with timing_check():
             assert lock.left() > 28

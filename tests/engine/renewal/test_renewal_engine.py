@@ -51,11 +51,13 @@ def five_node_engine(engine_of, nodes: LocalNodes) -> Engine:
 
 # ---- renewal schedule and TTL ----
 
+# A lease without a restore command gets only its regular renewals; see test_restarted_nodes.py.
+
 
 def test_a_lease_is_renewed_when_a_third_of_it_is_over(
     five_node_engine: Engine, nodes: LocalNodes, clock: Clock
 ) -> None:
-    lease = acquire_and_renew(five_node_engine)
+    lease = acquire_and_renew(five_node_engine, restore=None)
     renewal, started_ns = lease.renewal, lease.votes.started_ns
     assert (renewal.started_ns, renewal.length_ms) == (started_ns, 30_000)
     assert renewal.valid_until_ns == lease.votes.valid_until_ns
@@ -85,7 +87,7 @@ def test_a_late_renewal_gives_a_full_lease_and_is_sent_only_once(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     """A late renewal gives a whole lease from then on. Renewals that were missed are not made up for."""
-    lease = acquire_and_renew(engine)
+    lease = acquire_and_renew(engine, restore=None)
     clock(25)
     lease.renewed(1)
     assert lease.left() > LEASE - 3
@@ -98,7 +100,7 @@ def test_a_late_renewal_gives_a_full_lease_and_is_sent_only_once(
 
 
 def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
-    lease = acquire_and_renew(engine)
+    lease = acquire_and_renew(engine, restore=None)
     for times in range(1, 30):
         clock(RENEWAL_DUE)
         lease.renewed(times)
@@ -109,7 +111,7 @@ def test_lease_is_renewed_indefinitely(engine: Engine, clock: Clock) -> None:
 def test_renewals_that_are_due_soon_join_the_current_batch(engine: Engine, clock: Clock) -> None:
     """A lease is renewed early if its renewal is due within 5% of its TTL, or 0.5 s if that is shorter."""
     first, soon, later = [
-        acquire_and_renew(engine, b"%.1f" % -age, None, age=age) for age in (0.0, -0.3, -1.45)
+        acquire_and_renew(engine, b"%.1f" % -age, None, age=age, restore=None) for age in (0.0, -0.3, -1.45)
     ]
     now = _clock.now_ns()
     clock((first.votes.started_ns + 10 * SECOND_NS - now) / 1e9)
@@ -162,7 +164,7 @@ def test_lease_without_a_renewal_command_expires_and_sends_nothing(
 def test_renewal_succeeds_after_script_flush(
     five_node_engine: Engine, nodes: LocalNodes, clock: Clock
 ) -> None:
-    lease = acquire_and_renew(five_node_engine, command=SET_TTL)
+    lease = acquire_and_renew(five_node_engine, command=SET_TTL, restore=None)
     for times in range(1, 4):
         for node in nodes:
             raw(node, "SCRIPT", "FLUSH")
@@ -439,10 +441,12 @@ def test_many_leases_share_connections_threads_and_packets(
     engine_kind: str, engine: Engine, valkeys: LocalNodes, clock: Clock, leases: int
 ) -> None:
     attempt(engine, b"warm up")
-    first = acquire_and_renew(engine, b"first", age=LEASE)
+    first = acquire_and_renew(engine, b"first", age=LEASE, restore=None)
     first.renewed(1)
     before = fd_count(), thread_count()
-    held_leases = [acquire_and_renew(engine, b"name:%d" % index, None) for index in range(leases)]
+    held_leases = [
+        acquire_and_renew(engine, b"name:%d" % index, None, restore=None) for index in range(leases)
+    ]
     assert (fd_count(), thread_count()) <= before
     reads = [raw(node, "INFO", "stats")["total_reads_processed"] for node in valkeys]
     used = time.process_time()

@@ -9,7 +9,7 @@ import time
 import pytest
 
 import redbolt
-from redbolt.local import LocalNode
+from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw, watchdog_thread_ids
 from tests.support.processes import needs_proc
 from tests.support.programs import finish, program
@@ -33,6 +33,16 @@ def test_watchdog_exits_soon_after_the_last_lease_is_released(engine_kind: str, 
             time.sleep(1.2)  # the watchdog keeps running while there is a lease to renew
             assert len(watchdog_thread_ids(engine_kind)) == 1
         eventually(lambda: not watchdog_thread_ids(engine_kind), 3, "the watchdog ends")
+
+
+@pytest.mark.slow
+@needs_proc
+def test_heartbeats_end_with_the_last_lease(engine_kind: str, valkeys: LocalNodes) -> None:
+    with redbolt.RedLock(
+        [node.url for node in valkeys], "name", 3600, renew=True, engine=engine_kind
+    ) as lock:
+        eventually(lambda: lock.lease.renewal.renewed, what="a heartbeat")
+    eventually(lambda: not watchdog_thread_ids(engine_kind), what="the watchdog ends")
 
 
 @pytest.mark.slow
