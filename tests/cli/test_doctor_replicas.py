@@ -70,6 +70,7 @@ def test_healthy_replica_is_reported_without_a_hint(pair):
     text = invoke(pair[0].url, "doctor").stdout
     assert "  replicas: 1 online; locks and sales wait for them\n" in text
     assert "hint" not in text
+    assert "(replicas)" not in text
     assert text.endswith("locks work here\n")
 
 
@@ -100,6 +101,7 @@ def test_unprotected_replica_changes_the_verdict_except_in_a_quorum(pair, valkey
     result = invoke(url, "doctor")
     assert result.exit_code == 0
     assert result.stdout.endswith(AT_RISK)
+    assert "    risk (replicas): " in result.stdout
 
     *_, last = doctor(url, "--node", valkeys[0].url, "--node", valkeys[1].url)
     assert last == ({"online": 1, "awaited": None}, [])

@@ -57,18 +57,18 @@ _CHECKS: Final[dict[str, Callable[[str, str], object]]] = {
 }
 
 
-def check_features(url: str, name: str, client: Any) -> list[str]:
-    """Test each feature with the lock name ``name``, and return a message for each failure.
+def check_features(url: str, name: str, client: Any) -> dict[str, str]:
+    """Test each feature with the lock name ``name``, and return the error of each one that fails.
 
     ``client`` is used to delete the keys that the tests leave behind.
     """
     record = record_key(name.encode())
-    failures = []
+    failures = {}
     for feature, check in _CHECKS.items():
         try:
             check(url, name)
         except (redbolt.RedboltError, ValueError) as error:
-            failures.append(f"{feature} cannot be used: {error}")
+            failures[feature] = str(error)
         for key in name, record, record + b":last":
             with suppress(redis.RedisError):
                 client.delete(key)

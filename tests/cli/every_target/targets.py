@@ -67,20 +67,20 @@ class Target:
         program = [sys.executable, "-m", "redbolt", *self._with_nodes(command, arguments)]
         return forked.Popen(program, text=True, start_new_session=True, **options)
 
-    def invoke(self, command, *arguments):
+    def invoke(self, command, *arguments, input=None):
         """Run a command to its end. Only `run` gets its own process, since it changes signal handlers."""
         arguments = self._with_nodes(command, arguments)
         if command != "run":
-            result = CliRunner().invoke(cli, arguments, catch_exceptions=False)
+            result = CliRunner().invoke(cli, arguments, input=input, catch_exceptions=False)
             return Outcome(result.exit_code, result.stdout, result.output)
 
         program = [sys.executable, "-m", "redbolt", *arguments]
         done = forked.run(program, capture_output=True, text=True, start_new_session=True, timeout=TIMEOUT)
         return Outcome(done.returncode, done.stdout, done.stdout + done.stderr)
 
-    def rows(self, command, *arguments, exit_code=0):
+    def rows(self, command, *arguments, exit_code=0, input=None):
         """Run a command with ``--json``, check its exit code, and return what it has printed."""
-        outcome = self.invoke(command, "--json", *arguments)
+        outcome = self.invoke(command, "--json", *arguments, input=input)
         assert outcome.exit_code == exit_code, outcome.output
         return [json.loads(line) for line in outcome.stdout.splitlines()]
 

@@ -32,7 +32,7 @@ from tests.cli.every_target.targets import (
 )
 from tests.conftest import ENGINE_KINDS
 from tests.support.all_nodes import wait_for_writes
-from tests.support.clients import SLACK, eventually
+from tests.support.clients import SLACK, eventually, raw
 
 PORT = r"(?<=127\.0\.0\.1:)\d+"
 
@@ -310,6 +310,38 @@ def stock_show_prints_the_counts(target, name):
     ]
 
 
+def stock_ls_lists_the_items(target, name):
+    stock, prefix = stock_with_an_order(target, name)
+    stock.set({"lamp": 0})
+    assert target.rows("stock ls", "--prefix", prefix) == [
+        {"article": "chair", "available": 7, "reserved": 3},
+        {"article": "lamp", "available": 0, "reserved": 0},
+    ]
+
+
+def stock_set_loads_a_file(target, name):
+    stock, prefix = stock_with_an_order(target, name)
+    assert target.rows("stock set", "--from=-", "--yes", "--prefix", prefix, input="chair,8\nlamp,2\n") == [
+        {"article": "chair", "count": 8, "available": 5, "new": False},
+        {"article": "lamp", "count": 2, "available": 2, "new": True},
+    ]
+    assert stock.counts(["chair", "lamp"]) == {"chair": (5, 3), "lamp": (2, 0)}
+
+
+def stock_resume_allows_sales_again(target, name):
+    stock, prefix = stock_with_an_order(target, name)
+    for primary in target.primaries:  # as if the server had lost this process's latest checks
+        for key in raw(primary, "KEYS", f"*{name}*:checks:*"):
+            target.client.delete(key)
+    stock.add({"chair": 1})
+    with pytest.raises(redbolt.SetupError, match="has lost changes"):
+        stock.change("order-17", {"chair": 4})
+
+    for was_stopped in True, False:
+        assert target.rows("stock resume", "--yes", "--prefix", prefix) == [{"was_stopped": was_stopped}]
+    assert stock.take({"chair": 1}) == {"chair": 7}
+
+
 def stock_reservations_lists_open_orders(target, name):
     stock, prefix = stock_with_an_order(target, name)
     stock.take({"chair": 1}, id="order-18")
@@ -350,8 +382,11 @@ def doctor_examines_each_server(target, name):
     assert sorted(re.search(PORT, node["node"])[0] for node in report["nodes"]) == sorted(ports)
     for node in report["nodes"]:
         assert node["version"]
-        assert (node["problems"], node["hints"]) == ([], [])
+        assert node["problems"] == []
+        hints = [hint.partition(",")[0] for hint in node["hints"]]
+        assert hints == (["no replica is online"] if target.kind == "cluster" else [])  # it has none
         assert len(node.get("sentinels", ())) == (1 if target.kind == "sentinel" else 0)
+        assert ("stock" in node) == (target.kind in ONE_PRIMARY)
     eventually(lambda: target.rows("ls", "redbolt:doctor:*") == [])
 
 
@@ -365,11 +400,13 @@ ARGUMENTS = {
     "watch": "NAME",
     "unlock": "NAME --yes",
     "reset": "NAME",
+    "stock ls": "--prefix={NAME}:",
     "stock show": "chair --prefix={NAME}:",
     "stock reservations": "chair --prefix={NAME}:",
     "stock order": "order-17 --prefix={NAME}:",
     "stock set": "chair 8 --yes --prefix={NAME}:",
     "stock adjust": "chair 2 --yes --prefix={NAME}:",
+    "stock resume": "--yes --prefix={NAME}:",
     "doctor": "",
     "demo": "",
 }
@@ -450,11 +487,14 @@ EFFECTS = [
     Row("watch", "changes", TARGETS, watch_prints_each_change),
     Row("reset", "job", TARGETS, reset_lets_the_job_run_again),
     Row("reset", "RateLimiter", ONE_PRIMARY, reset_clears_the_limiter),
+    Row("stock ls", "items", ONE_PRIMARY, stock_ls_lists_the_items),
     Row("stock show", "counts", ONE_PRIMARY, stock_show_prints_the_counts),
     Row("stock reservations", "open", ONE_PRIMARY, stock_reservations_lists_open_orders),
     Row("stock order", "state", ONE_PRIMARY, stock_order_prints_the_order),
     Row("stock set", "once", ONE_PRIMARY, partial(stock_change_is_made_once, "stock set", "8")),
+    Row("stock set", "file", ONE_PRIMARY, stock_set_loads_a_file),
     Row("stock adjust", "once", ONE_PRIMARY, partial(stock_change_is_made_once, "stock adjust", "-2")),
+    Row("stock resume", "stopped", ONE_PRIMARY, stock_resume_allows_sales_again),
     Row("doctor", "healthy", TARGETS, doctor_examines_each_server),
 ]
 
@@ -524,6 +564,9 @@ IN_CI = {
     "unlock-ReentrantLock-mariadb-native",
     "reset-RateLimiter-cluster-native",
     "reset-job-zookeeper-native",
+    "stock_ls-items-cluster-native",
+    "stock_set-file-sentinel-pure",
+    "stock_resume-stopped-cluster-native",
     "stock_show-counts-sentinel-native",
     "stock_show-refused-several-native",
     "stock_reservations-open-cluster-pure",
