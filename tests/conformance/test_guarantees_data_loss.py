@@ -40,7 +40,10 @@ def test_a_restart_oversells_unless_each_write_is_on_disk(own_node, is_durable):
             stock.take({"chair": 1}, id="second")
     else:
         assert stock.order("first") is None
-        assert stock.take({"chair": 1}, id="second") == {"chair": 0}
+        with pytest.raises(redbolt.SetupError, match="has lost changes"):
+            stock.take({"chair": 1}, id="second")
+        careless = redbolt.Stock(own_node.url, node_timeout=30, fail_on_data_loss=False)
+        assert careless.take({"chair": 1}, id="second") == {"chair": 0}
 
 
 def test_restart_lets_callers_exceed_a_rate_limit_unless_each_write_is_on_disk(own_node, is_durable):

@@ -210,7 +210,7 @@ def _result_settings(result):
     if isinstance(result, LeaderBase):
         return result._on_change, getattr(result, "_on_lost", None)
     if hasattr(result, "_stock_profile"):
-        return result._stock_profile.settings
+        return result._stock_profile.settings, result._stock_profile.fails_on_data_loss
     if hasattr(result, "_limiter_rules"):
         return result._limiter_rules
     if hasattr(result, "locks"):

@@ -43,7 +43,7 @@ SAMPLES = {
     "replica_fsync": True, "replica_timeout": 0.07, "replicas": 1, "restart_grace": 700,
     "retry": redbolt.Retry(7), "retry_count": 7, "retry_delay": 0.7, "schema": "shop", "sleep": 0.7,
     "thread_local": False, "timeout": 7, "tz": "Europe/Berlin", "waiting": "polling",
-    "confirm_reentry": False,
+    "confirm_reentry": False, "fail_on_data_loss": False,
 }  # fmt: skip
 """A valid, non-default value for each option."""
 
@@ -60,6 +60,7 @@ DOES_NOT_APPLY = [
     # Columns: options, the only kinds that they apply to, the kinds that they never apply to. One of the last
     # two is None.
     ("keep log lock", "stock", None),
+    ("fail_on_data_loss", "stock idempotent", None),
     ("expire_idle", "semaphore", None),
     ("quorum retry_count retry_delay clock_drift_factor", "redlock reentrantredlock", None),
     ("confirm_reentry", "reentrantlock reentrantredlock fairlock fencedlock readwritelock", None),

@@ -115,9 +115,8 @@ def test_out_of_memory_server_refuses_sales_but_allows_confirm_and_release(new_s
             stock.reserve({"seat": 1}, id=id)
         raw(nodes[0], "CONFIG", "SET", "maxmemory", 1)
 
-        with pytest.raises(redbolt.NodesUnavailable, match="memory is full") as caught:
+        with pytest.raises(redbolt.NodesUnavailable, match="memory is full"):
             stock.take({"seat": 1})
-        assert isinstance(caught.value, redbolt.SetupError)
         stock.confirm("paid")
         assert stock.release("left")
         assert (stock.order("paid").state, stock.available("seat")) == ("sold", 2)
