@@ -35,7 +35,7 @@ AWAITED_METHODS = {
     "MultiLock": {"acquire", "release", "extend", "locked"},
     "ReadWriteLock": set(),
     "Stock": {"add", "take", "reserve", "confirm", "extend", "cancel", "available", "adjust"}
-    | {"release", "change", "refund", "set", "reset_limits", "order", "counts", "reservations"},
+    | {"release", "change", "refund", "set", "reset_limits", "order", "counts", "reservations", "resume"},
     "RateLimiter": {"acquire", "peek", "reset"},
 }
 """The methods that are awaited: they send commands to a server, or wait."""

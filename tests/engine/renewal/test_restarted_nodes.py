@@ -35,14 +35,23 @@ def wait_for_next_renewal(leases, clock):
     eventually(lambda: not any(lease.renewal.busy for lease in leases))
 
 
-def hold_many(engine, count, clock, **options):
-    """Acquire leases, and wait for the sweep that follows the first renewal connections."""
+def acquire_many(engine, count, **options):
     leases = [hold(engine, b"name:%d" % number, await_replies=False, **options) for number in range(count)]
     for lease in leases:
         wait_for_replies(engine, lease.token)
+    return leases
+
+
+def wait_for_sweep(leases, clock):
     wait_for_next_renewal(leases, clock)
     wait_for_next_renewal(leases, clock)
-    eventually(lambda: all(lease.renewal.renewed and not lease.renewal.busy for lease in leases))
+    eventually(lambda: all(lease.renewal.renewed and not lease.renewal.busy for lease in leases), 15)
+
+
+def hold_many(engine, count, clock, **options):
+    """Acquire leases, and wait for the sweep that follows the first renewal connections."""
+    leases = acquire_many(engine, count, **options)
+    wait_for_sweep(leases, clock)
     return leases
 
 
@@ -82,7 +91,9 @@ def test_all_tokens_are_restored_after_a_restart(engine_of, servers, clock):
 
 def test_burst_of_renewals_restores_every_token(engine_of, engine_kind, servers, clock):
     """The node has lost its scripts too, so the whole burst is sent again as longer commands."""
-    leases = hold_many(engine_of(*urls_of(servers)), 2500, clock, command=RENEW)
+    leases = acquire_many(engine_of(*urls_of(servers)), 2500, command=RENEW)
+    raw(servers[0], "CLIENT", "KILL", "TYPE", "normal")  # the first sweep may have preceded the last acquire
+    wait_for_sweep(leases, clock)
     raw(servers[2], "FLUSHALL")
     raw(servers[2], "SCRIPT", "FLUSH")
     servers[2].pause()
