@@ -241,6 +241,27 @@ def test_sale_in_another_database_is_not_looked_for(stock, new_stock, valkey, cl
     assert_sells(other, clock)
 
 
+def test_sale_with_other_credentials_is_not_looked_for(new_stock, node, clock):
+    """Kvrocks and some proxies choose the data by the password. Here, SWAPDB does that."""
+    raw(node, "ACL", "SETUSER", "shops", "on", ">first", ">second", "~*", "+@all")
+    first, second = (new_stock(f"redis://shops:{key}@{node.host}:{node.port}") for key in ("first", "second"))
+    second.add({"chair": 10})
+    second.take(CHAIR)
+    raw(node, "SWAPDB", 0, 1)
+    first.add({"chair": 10})
+    raw(node, "SWAPDB", 0, 1)
+    second.take(CHAIR)
+    raw(node, "SWAPDB", 0, 1)
+
+    assert_sells(first, clock)
+
+
+def test_stocks_with_the_same_credentials_share_their_evidence(stock, new_stock, valkey):
+    lose_a_sale(stock, valkey)
+
+    assert_stopped(new_stock(keep="1h", node_timeout=6).take, CHAIR)
+
+
 def test_threads_that_begin_together_count_their_checks_in_one_key(forced_engine, valkey, monkeypatch):
     together = Barrier(2)
 
