@@ -35,6 +35,15 @@ def test_safe_server_is_called_safe(node):
     assert all(raw(node, "TTL", key) > 0 for key in raw(node, "KEYS", "*"))
 
 
+@pytest.mark.slow
+def test_full_server_is_not_taken_for_a_missing_permission(node):
+    raw(node, "CONFIG", "SET", "maxmemory", 1)
+    assert examine(node.url) == (
+        False,
+        ["risk eviction: the server is full, so sales are refused. Raise maxmemory"],
+    )
+
+
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [

@@ -13,6 +13,7 @@ from redbolt._cli.commands import cli
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
 from tests.support.command_line import invoke
+from tests.support.other_servers import kvrocks  # noqa: F401
 
 LONG_FILE = "".join(f"item{number:04},{number}\n" for number in range(1, 1201))
 
@@ -85,6 +86,14 @@ def test_ls_skips_keys_that_are_no_counts(valkey, stock):
     raw(valkey, "SET", "stock:owed", -2)
     assert [row[0] for row in listed(valkey.url)] == ["chair", "lamp", "owed", "sofa"]
     assert "no counts: 6, such as 'stock:'" in invoke(valkey.url, "stock", "ls").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["log:", "s*:", "s?:", "s[t]:", "s\\t:"])
+def test_ls_on_kvrocks_takes_the_prefix_as_text_and_skips_the_log(kvrocks, prefix):  # noqa: F811
+    raw(kvrocks, "SET", "st:other", 1)
+    redbolt.Stock(kvrocks, prefix, log="log:changes").set({"chair": 2})
+    assert listed(kvrocks, "--prefix", prefix) == [("chair", 2, 0)]
 
 
 def test_only_ls_needs_the_permission_to_scan(valkey, clerk):
@@ -182,6 +191,15 @@ def test_stopped_load_says_what_is_set_and_its_repetition_keeps_later_sales(valk
     redbolt.Stock(valkey.url).take({"item0001": 1})
     assert load(valkey.url, LONG_FILE, *options).exit_code == 0
     assert [row[1] for row in listed(valkey.url)] == [0, *range(2, 1201)]
+
+
+def test_load_with_the_id_of_another_file_does_not_advise_a_repetition(valkey):
+    load(valkey.url, "chair,1\n", "--yes", "--id", "recount")
+    result = load(valkey.url, "chair,2\n", "--yes", "--id", "recount")
+    assert (result.exit_code, listed(valkey.url)) == (1, [("chair", 1, 0)])
+    assert "use a new id" in result.stderr
+    assert "repeat the command" not in result.stderr
+    assert "may be set" not in result.stderr
 
 
 def test_ctrl_c_says_what_is_set(valkey, monkeypatch):

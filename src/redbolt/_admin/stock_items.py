@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import redis
 
-from redbolt._admin.servers import escape_glob, reason, run_pipeline, server_for
+from redbolt._admin.servers import reason, run_pipeline, scan_prefix, server_for
 from redbolt._stock.validation import checked_name
 from redbolt.errors import RedboltError
 
@@ -30,7 +30,7 @@ def scan_items(url: str, prefix: str) -> tuple[list[str], list[bytes]]:
     items = []
     other_keys = []
     with _client_for(url, key_prefix, "list the items with SCAN and GET") as client:
-        found = set(client.scan_iter(escape_glob(key_prefix) + b"*", _PAGE_SIZE))
+        found = scan_prefix(client, key_prefix)
         keys = sorted(key for key in found if not key.startswith(_INTERNAL_KEYS))
         for key, value in zip(keys, _read_values(client, keys), strict=True):
             name = key.removeprefix(key_prefix)

@@ -15,7 +15,7 @@ from redbolt._cli.count_file import CountFile, CountFileError, Entry, read_count
 from redbolt._cli.output import print_line, print_rows
 from redbolt._cli.stock_access import ITEMS_PER_CALL, address_of, open_stock, require_terminal
 from redbolt._stock.validation import checked_name
-from redbolt.errors import quoted
+from redbolt.errors import OrderMismatch, quoted
 
 if TYPE_CHECKING:
     from redbolt.stock import Count, Stock
@@ -54,13 +54,18 @@ def load_counts(
         click.confirm("Set these counts?", abort=True, err=True)
 
     available: dict[str, int] = {}
-    try:
-        with open_stock(nodes, prefix, as_json, **options) as stock, _progress(batches, "Setting") as pending:
-            for batch, batch_id in zip(pending, ids, strict=True):
-                available |= stock.set({entry.article: entry.quantity for entry in batch}, id=batch_id)
-    finally:
-        if len(available) < len(entries):
-            _report_interruption(entries, len(available), len(batches[0]), has_id=id is not None)
+    with open_stock(nodes, prefix, as_json, **options) as stock:
+        try:
+            with _progress(batches, "Setting") as pending:
+                for batch, batch_id in zip(pending, ids, strict=True):
+                    available |= stock.set({entry.article: entry.quantity for entry in batch}, id=batch_id)
+        except OrderMismatch:  # the id belongs to another file, so a repetition would fail again
+            print_line(f"redbolt: nothing from line {entries[len(available)].line} on was set", err=True)
+            raise
+        except BaseException:
+            if len(available) < len(entries):
+                _report_interruption(entries, len(available), len(batches[0]), has_id=id is not None)
+            raise
 
     if as_json:
         print_rows(as_json, (_result_row(entry, available, before) for entry in entries), str)
