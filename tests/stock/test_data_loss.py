@@ -15,7 +15,7 @@ from redbolt import OutOfStock, SetupError
 from redbolt._base import events
 from redbolt._stock import history, profile
 from redbolt._stock.exactly_once import idle_producer_ids
-from redbolt.local import LocalNodes
+from redbolt.local import LocalNodes, isolated_locks
 from tests.stock.helpers import assert_raises, in_new_process
 from tests.support.actors import each_api
 from tests.support.clients import raw
@@ -260,6 +260,30 @@ def test_stocks_with_the_same_credentials_share_their_evidence(stock, new_stock,
     lose_a_sale(stock, valkey)
 
     assert_stopped(new_stock(keep="1h", node_timeout=6).take, CHAIR)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_lost_a_sale", [False, True])
+def test_isolated_locks_neither_stops_the_sales_nor_hides_a_loss(
+    forced_engine, valkey, clock, has_lost_a_sale
+):
+    stock = in_new_process(partial(redbolt.Stock, valkey.url, keep="1m", node_timeout=5))
+    stock.add({"chair": 10})
+    stock.take(CHAIR)
+    if has_lost_a_sale:
+        lose_a_sale(stock, valkey)
+
+    with isolated_locks() as server:
+        raw(server, "SET", "stock:chair", 5)
+        stock.take(CHAIR)
+        if has_lost_a_sale:
+            stock.add(CHAIR)
+
+    clock(1)
+    if has_lost_a_sale:
+        assert_stopped(stock.take, CHAIR)
+    else:
+        assert_sells(stock, clock)
 
 
 def test_threads_that_begin_together_count_their_checks_in_one_key(forced_engine, valkey, monkeypatch):
