@@ -11,15 +11,16 @@ from types import SimpleNamespace
 import pytest
 
 import redbolt
-from redbolt import OutOfStock, SetupError
+from redbolt import OutcomeUnknown, OutOfStock, SetupError
 from redbolt._base import events
 from redbolt._stock import history, profile
 from redbolt._stock.exactly_once import idle_producer_ids
 from redbolt.local import LocalNodes, isolated_locks
 from tests.stock.helpers import assert_raises, in_new_process
 from tests.support.actors import each_api
-from tests.support.clients import raw
+from tests.support.clients import eventually, raw
 from tests.support.data_loss import Snapshot, logged_errors
+from tests.support.requests import InBackground
 from tests.support.round_trips import Network
 
 CHAIR = {"chair": 1}
@@ -284,6 +285,51 @@ def test_isolated_locks_neither_stops_the_sales_nor_hides_a_loss(
         assert_stopped(stock.take, CHAIR)
     else:
         assert_sells(stock, clock)
+
+
+@pytest.mark.slow
+def test_stocks_created_under_isolated_locks_later_have_the_history_of_their_own_server(
+    forced_engine, valkey, clock
+):
+    address = f"redis://{valkey.host}:{valkey.port}"
+    with isolated_locks():
+        first, second = (redbolt.Stock(f"{address}/{db}", node_timeout=5) for db in (0, 1))
+
+    for stock in (second, first):
+        stock.add({"chair": 10})
+        stock.take(CHAIR)
+    second.take(CHAIR)
+
+    assert_sells(first, clock)
+
+
+@pytest.mark.slow
+def test_stocks_share_their_evidence_under_isolated_locks(forced_engine, valkey):
+    earlier = redbolt.Stock(valkey.url, node_timeout=5)
+    with isolated_locks() as server:
+        earlier.add({"chair": 10})
+        earlier.take(CHAIR)
+        lose_a_sale(earlier, server)
+
+        assert_stopped(redbolt.Stock(valkey.url, node_timeout=5).take, CHAIR)
+
+
+def test_sale_with_an_unknown_outcome_does_not_stop_the_sales(new_stock, proxy, valkey, clock):
+    stock = new_stock(proxy.url)
+    stock.add({"chair": 10})
+    stock.take(CHAIR)
+
+    proxy.hold("down")
+    taking = InBackground(lambda: stock.take(CHAIR))
+    eventually(lambda: raw(valkey, "GET", "stock:chair") == b"8")
+    proxy.refuse()
+    clock(11)
+    proxy.reset_connections()
+    with pytest.raises(OutcomeUnknown):
+        taking.result(30)
+    proxy.clear_faults()
+
+    assert_sells(stock, clock)
 
 
 def test_threads_that_begin_together_count_their_checks_in_one_key(forced_engine, valkey, monkeypatch):
