@@ -10,6 +10,7 @@ import argparse
 import itertools
 import sys
 import time
+import traceback
 from collections.abc import Sequence
 from contextlib import ExitStack
 
@@ -67,8 +68,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             except Exception as error:
                 failed += 1
                 figures = cell.stats
-                notes = "; ".join(getattr(error, "__notes__", []))
-                print(f"WRONG: {cell}: {error!r} {notes}", file=sys.stderr)
+                print(f"WRONG: {cell}", file=sys.stderr)
+                traceback.print_exception(error)
             finally:
                 redbolt.close()
             group = engine_kind, loop_kind, path

@@ -171,7 +171,7 @@ async def _cancel_extension(
         case.assert_validity_within_ttl(lock)
         await asyncio.sleep(0 if case.path == "direct" else case.call_duration / 2)
     case.assert_validity_within_ttl(lock)
-    assert lock.held
+    assert lock.held, "the lease has ended; a shortened one lasts only a second"
     if run.random.random() < 0.5:
         assert await extend_call(lock) is True
         case.assert_validity_within_ttl(lock)
