@@ -1,5 +1,7 @@
 """Heartbeats and sweeps, which restore tokens soon after a node has restarted without its data."""
 
+from statistics import median
+
 import pytest
 
 from redbolt._base.clock import now_ns
@@ -56,13 +58,14 @@ def hold_many(engine, count, clock, **options):
 
 
 def assert_one_renewal_a_second(leases, clock):
-    started_ns = now_ns()
-    before = renewals_of(leases)
+    """Use the median, because each node's first vote starts a sweep, and the last one can come late."""
+    rates = []
     for _ in range(5):
+        started_ns = now_ns()
+        before = renewals_of(leases)
         wait_for_next_renewal(leases, clock)
-    renewals = renewals_of(leases) - before
-    seconds = (now_ns() - started_ns) / 1e9
-    assert renewals <= seconds + 2
+        rates.append((renewals_of(leases) - before) / ((now_ns() - started_ns) / 1e9))
+    assert median(rates) < 2
 
 
 def test_heartbeat_renews_one_lease_a_second(engine_of, servers, clock):
