@@ -1,5 +1,7 @@
 """A client still refers to the same cluster after redis-py has rewritten its startup nodes."""
 
+from functools import partial
+
 import pytest
 import redis
 from redis.cluster import ClusterNode
@@ -32,6 +34,20 @@ def test_locks_share_a_cluster_after_the_clients_startup_nodes_change(engine_kin
             redbolt.MultiLock(older, redbolt.Lock(client, "{42}:stock", engine=engine_kind))
         with pytest.raises(ValueError, match="in one slot"):
             redbolt.MultiLock(older, redbolt.Lock(client, "{43}:coupon", engine=engine_kind)).transaction()
+
+
+@pytest.mark.heavy
+def test_stock_notices_a_loss_after_the_clients_startup_nodes_change(engine_kind, cluster, clock):
+    """A failover changes them, and many programs create a stock for each request."""
+    with redis.RedisCluster(startup_nodes=[ClusterNode(node.host, node.port) for node in cluster]) as client:
+        new_stock = partial(redbolt.Stock, client, f"{{{engine_kind}}}:", engine=engine_kind, node_timeout=5)
+        new_stock().add({"chair": 5})
+        client.delete(*client.keys("*:checks:*", target_nodes="all"))  # the evidence of that change
+        client.nodes_manager.startup_nodes.popitem()
+        clock(1)
+
+        with pytest.raises(redbolt.SetupError, match="has lost changes"):
+            new_stock().take({"chair": 1})
 
 
 def test_transitive_server_aliases_have_the_same_lock_order_rank(monkeypatch):
