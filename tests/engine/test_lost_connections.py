@@ -78,9 +78,7 @@ def test_a_release_reaches_the_server_although_an_extension_is_on_a_lost_connect
 @pytest.mark.slow
 @pytest.mark.gate(whole=True)
 @pytest.mark.parametrize("lost", ["release", "extend and release", "acquire"])
-def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
-    actors, engine_of, middlebox, valkey, clock, lost
-):
+def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(actors, middlebox, valkey, clock, lost):
     """A lost release must not be resent that late: a retried job may hold the lock with the same token."""
     lock = actors.lock_on(middlebox.url, timeout=600, node_timeout=1)
     if lost == "acquire":
@@ -99,7 +97,8 @@ def test_only_a_lost_acquire_is_undone_again_when_its_connection_ends(
 
     raw(valkey, "SET", "name", "job-17")
     clock(31)
-    eventually(lambda: not engine_of(middlebox.url).pending(b"job-17"), what="the connection has ended")
+    engine = redbolt.Lock(middlebox.url, "name", engine=actors.engine_kind)._lock_engine
+    eventually(lambda: not engine.pending(b"job-17"), what="the connection has ended")
     assert raw(valkey, "EXISTS", "name") == (lost != "acquire")
 
 

@@ -402,8 +402,8 @@ def test_redlock_is_renewed_only_if_the_replicas_of_a_quorum_confirm(
 
 def test_renewal_after_a_shortening_counts_only_if_the_replicas_confirm(new_lock, primary, clock):
     with new_lock(replicas=1, renew=True) as lock:
-        new_lock(LEASE / 2).reacquire()
-        assert_left(lock, LEASE / 2)
+        new_lock(0.75 * LEASE).reacquire()  # with less left, a renewal would be due at once
+        assert_left(lock, 0.75 * LEASE)
         primary.confirming = 0
         assert_renewal_adds_nothing(lock, primary, clock)
 
