@@ -13,7 +13,7 @@ from redbolt._engine.registry import on_close
 from redbolt._redis.timeouts import max_timeout_ns
 from redbolt.lease import Lease
 
-__all__ = ["can_await_all", "claim_lease_restore", "claim_restore"]
+__all__ = ["can_await_all", "claim_lease_restore", "claim_restore", "return_restore_claim"]
 
 _RESTORE_INTERVAL_NS: Final = 1_000_000_000
 
@@ -49,6 +49,11 @@ def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
         now_ns() < lease.acquired_ns + _RESTORE_INTERVAL_NS and not available & ~lease.maybe_written
     )
     return not was_just_written and claim_restore(lease.key, lease.value)
+
+
+def return_restore_claim(lease: Lease) -> None:
+    """Let the next extension restore the token, because the one that claimed the restore has failed."""
+    _next_restore_ns(lease.key, lease.value)[0] = 0
 
 
 def can_await_all(spec: LockSpec, validity_ns: int) -> bool:
