@@ -4,9 +4,11 @@ from functools import partial
 
 import pytest
 import redis
+import redis.asyncio
 from redis.cluster import ClusterNode
 
 import redbolt
+import redbolt.asyncio
 from redbolt._clients import server_identity
 from redbolt.local import LocalCluster
 
@@ -48,6 +50,19 @@ def test_stock_notices_a_loss_after_the_clients_startup_nodes_change(engine_kind
 
         with pytest.raises(redbolt.SetupError, match="has lost changes"):
             new_stock().take({"chair": 1})
+
+
+def test_clusters_behind_one_endpoint_do_not_share_a_stocks_history(valkeys):
+    """An asyncio client replaces the endpoint with the servers that it finds there."""
+    endpoint, *servers = list(valkeys)[:3]  # never contacted
+    histories = []
+    for server in servers:
+        client = redis.asyncio.RedisCluster(host=endpoint.host, port=endpoint.port)
+        redbolt.asyncio.Stock(client, "{shop}:")
+        found = redis.asyncio.RedisCluster(host=server.host, port=server.port)
+        client.nodes_manager.startup_nodes = found.nodes_manager.startup_nodes
+        histories.append(redbolt.asyncio.Stock(client, "{shop}:")._stock_profile.history)
+    assert histories[0] is not histories[1]
 
 
 def test_transitive_server_aliases_have_the_same_lock_order_rank(monkeypatch):
