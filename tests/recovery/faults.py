@@ -278,9 +278,9 @@ class NamePointsToOtherPrimary(NamePointsToReplica):
     # Database drivers resolve the name for each connection; docs/sql.md forbids two primaries.
     deployments = REDIS
 
-    def begin(self):
-        self.deployment.promote()
-        super().begin()
+    def prepare(self):
+        super().prepare()
+        self.deployment.promote()  # later, the loss of the replica would stall the writes
 
 
 class NameGainsAddress(NamePointsToReplica):
