@@ -135,3 +135,26 @@ def test_a_child_that_the_command_did_not_start_is_left_alone(start):
     run.terminate()
     assert run.wait(TIMEOUT) == 143
     assert is_responding(connection)
+
+
+# The command's parent is the guard. The script kills it when its input is closed.
+KILL_GUARD = "read go; kill -9 $PPID; exec sleep 60"
+
+
+@pytest.mark.gate
+def test_killed_guard_leaves_no_daemon_running(start, valkey):
+    run, connection = start(f'(setsid "$@" &); {KILL_GUARD}', stdin=subprocess.PIPE)
+    run.stdin.close()
+    assert run.wait(TIMEOUT) == 137
+    assert raw(valkey, "EXISTS", "job") == 0
+    connection.setblocking(False)  # the daemon must be gone already
+    assert connection.recv(1) == b""
+
+
+@pytest.mark.parametrize("unrelated", ['"${@: -4}"', '("${@: -4}"; :)'], ids=["child", "grandchild"])
+def test_killed_guard_spares_a_process_that_the_command_did_not_start(start, unrelated):
+    wrapper = ["bash", "-c", f'{unrelated} & exec "$@"', "bash"]
+    run, connection = start(KILL_GUARD, wrapper, stdin=subprocess.PIPE)
+    run.stdin.close()
+    assert run.wait(TIMEOUT) == 137
+    assert is_responding(connection)

@@ -62,3 +62,21 @@ def test_unknown_engine_is_a_usage_error(valkey, engine):
         output = usage_error(valkey, command, "chair", REDBOLT_ENGINE=engine)
         assert f"invalid REDBOLT_ENGINE: there is no engine {engine!r}" in output
     assert CliRunner(env={"REDBOLT_ENGINE": engine}).invoke(cli, ["doctor", "--help"]).exit_code == 0
+
+
+@pytest.mark.parametrize(("variable", "cause"), [(None, "not set"), ("", "empty"), (" ", "empty")])
+def test_run_is_refused_without_a_server(monkeypatch, variable, cause):
+    """Only the arguments are parsed, so that nothing can reach a server on localhost."""
+    monkeypatch.delenv("REDBOLT_NODE", raising=False)
+    if variable is not None:
+        monkeypatch.setenv("REDBOLT_NODE", variable)
+    with pytest.raises(click.UsageError, match=f"REDBOLT_NODE is {cause}.*--node URL.*own localhost"):
+        cli.commands["run"].make_context("run", ["job", "true"])
+
+
+def test_run_accepts_a_local_server_that_is_named(valkey, monkeypatch):
+    monkeypatch.delenv("REDBOLT_NODE", raising=False)
+    run = cli.commands["run"]
+    assert run.make_context("run", ["job", "--node", valkey.url, "true"]).params["nodes"] == (valkey.url,)
+    monkeypatch.setenv("REDBOLT_NODE", valkey.url)
+    assert run.make_context("run", ["job", "true"]).params["nodes"] == (valkey.url,)
