@@ -108,6 +108,16 @@ class CommonCases:
             assert is_locked()
         assert not is_locked()
 
+    def test_mocks_of_the_manual_let_the_transaction_commit(self):
+        with (
+            patch.object(redbolt.Lock, "acquire", return_value=True),
+            patch.object(redbolt.Lock, "release"),
+            patch.object(redbolt.Lock, "held", True),
+            atomic(),
+        ):
+            assert buy() is None
+        assert orders() == 1
+
     def test_lost_lease_rolls_back(self):
         with pytest.raises(redbolt.LockLost, match="before the commit") as caught, atomic():
             buy(timeout=100)
