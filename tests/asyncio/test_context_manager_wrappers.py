@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 import redbolt.asyncio
-from redbolt._holders import generators, idle_blocks
+from redbolt._holders import generators, periodic_checks
 from tests.asyncio.test_generator_holders import in_loop, until
 from tests.asyncio.test_generator_reentry import with_acquire, with_exit_stack
 from tests.support.clients import raw
@@ -35,7 +35,7 @@ async def nested(lock):
 @in_loop
 async def test_wrapper_is_not_polled(valkey, monkeypatch, wrapper, moves):
     starts = []
-    monkeypatch.setattr(idle_blocks._monitor, "start", lambda: starts.append(True))
+    monkeypatch.setattr(periodic_checks._monitor, "start", lambda: starts.append(True))
     lock = redbolt.asyncio.Lock(valkey.url, "chat")
 
     async def enter():
@@ -74,8 +74,8 @@ async def test_wrapper_that_is_never_exited_releases_when_it_is_collected(valkey
 @in_loop
 async def test_stream_in_a_subinterpreter_starts_no_thread(valkey, monkeypatch):
     starts = []
-    monkeypatch.setattr(idle_blocks._monitor, "start", lambda: starts.append(True))
-    monkeypatch.setattr(idle_blocks, "process", SimpleNamespace(is_subinterpreter=lambda: True))
+    monkeypatch.setattr(periodic_checks._monitor, "start", lambda: starts.append(True))
+    monkeypatch.setattr(periodic_checks, "process", SimpleNamespace(is_subinterpreter=lambda: True))
 
     async def chunks():
         async with redbolt.asyncio.Lock(valkey.url, "chat"):

@@ -8,7 +8,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from redbolt._holders import idle_blocks
+from redbolt._holders import periodic_checks
 from tests.conformance.scenario import Scenario
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
@@ -25,7 +25,7 @@ def twemproxy_shards(request, valkeys):
 def servers(request, engine_kind, case, monkeypatch):
     deployment = case[0]
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
-    monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.02)  # the leak check waits for the last poll
+    monkeypatch.setattr(periodic_checks, "_POLL_INTERVAL_S", 0.02)  # the leak check waits for the last poll
     with closing(deployment.connect(request.getfixturevalue(deployment.fixture))) as instance:
         yield instance
 

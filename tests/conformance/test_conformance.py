@@ -8,7 +8,7 @@ import pytest
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
-from redbolt._holders import idle_blocks
+from redbolt._holders import periodic_checks
 from tests.conformance.cases import block_rule, rule
 from tests.conformance.entry_styles import EXIT_STACK
 from tests.conformance.scenario import Hold, wait_for_entry
@@ -152,11 +152,11 @@ def test_keys_expire_except_for_the_documented_ones(scenario):
 def test_memory_does_not_grow_with_the_number_of_lock_names(scenario, monkeypatch):
     """A leak adds at least one object per name, whereas a bounded cache levels off."""
     names, batches = 10, 40
-    monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.001)
-    earlier_blocks = set(idle_blocks._blocks)
+    monkeypatch.setattr(periodic_checks, "_POLL_INTERVAL_S", 0.001)
+    earlier_checks = set(periodic_checks._checks)
 
     def allocated():
-        eventually(lambda: set(idle_blocks._blocks) <= earlier_blocks, what="ended blocks are swept")
+        eventually(lambda: periodic_checks._checks <= earlier_checks, what="ended generators are swept")
         gc.collect()
         return sys.getallocatedblocks()
 

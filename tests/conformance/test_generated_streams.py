@@ -6,21 +6,19 @@ The rules are those of "Locks in generators" in asyncio.md. `STREAM_SEED` draws 
 import asyncio
 import os
 import random
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 
 import pytest
 
 import redbolt.asyncio
-from redbolt import LockLost
 from redbolt._base.clock import now_ns
-from redbolt._holders import idle_blocks
+from redbolt._holders import periodic_checks
 from tests.conformance.cases import block_rule
 from tests.conformance.lock_types import transaction
 from tests.conformance.scenario import TIMEOUT
 from tests.conformance.servers import wake_sql_renewal
 from tests.conformance.test_features import members
-from tests.support.clients import eventually
 
 PROGRAMS = 100 if os.environ.get("REDBOLT_EVERY_VARIANT") else 10
 SEED = os.environ.get("STREAM_SEED", "0")
@@ -38,7 +36,7 @@ def is_exclusive(lock_type):
 
 @pytest.fixture(autouse=True)
 def _frequent_polls(monkeypatch):
-    monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.005)
+    monkeypatch.setattr(periodic_checks, "_POLL_INTERVAL_S", 0.005)
 
 
 def run_each(scenario, program, count=PROGRAMS):
@@ -62,9 +60,9 @@ async def until(condition):
 
 
 async def next_poll():
-    """Wait until the resting generators have been looked at."""
+    """Wait until the holds of all generators have been checked."""
     polls = []
-    idle_blocks.add_periodic_check(lambda: polls.append(None) or len(polls) > 1)
+    periodic_checks.add(lambda: polls.append(None) or len(polls) > 1)
     await until(lambda: len(polls) > 1)
 
 
@@ -280,7 +278,7 @@ class Stream:
 
     async def finish(self, stream):
         consumer = self.consumer(1)
-        if self.finale == "is dropped" and self.has_lease and self.style.endswith("acquire"):
+        if self.finale == "is dropped" and self.has_lease:
             await self.drop(stream)
         elif self.finale == "is cancelled":
             consumer.do(stream.__anext__)
@@ -295,62 +293,18 @@ class Stream:
     async def drop(self, stream):
         """Leave the stream suspended, as a server does after its client has hung up."""
         await self.first.finish("is cancelled")
-        if self.first.task.cancelled() or self.first.task.exception():
-            async with asyncio.timeout(TIMEOUT):
-                while len(self.caplog.records) < len(self.leases):  # one warning for each lock
-                    await self.let_a_renewal_pass()
-            await asyncio.to_thread(self.scenario.servers.wait_for_writes)
-            if callable(self.leases[0].valid_until_ns):  # a session gives up at once, unless the clock jumps
-                await asyncio.to_thread(eventually, self.scenario.is_free)
-            self.clock(30)
-            assert max(self.seconds_left()) <= 0, f"the dropped stream's lock is still renewed: {self}"
-        else:  # a task that returns may have passed the stream on
-            for _ in range(4):
-                await self.let_a_renewal_pass()
-            assert not self.caplog.records, self
+        for _ in range(4):
+            await self.let_a_renewal_pass()
+            await next_poll()
+        assert not self.caplog.records, self
+        assert not await is_free(self.scenario), f"the suspended stream has lost its lock: {self}"
 
-        with suppress(LockLost):
-            await self.consumer(1).do(stream.aclose)
-        await asyncio.to_thread(eventually, self.scenario.is_free)
-        self.caplog.clear()
+        await self.consumer(1).do(stream.aclose)
 
 
 @block_rule(applies_to=is_exclusive, callers=["tasks"])
 def test_stream_excludes_others_while_it_advances_and_frees_its_lock_at_its_end(scenario, clock, caplog):
     run_each(scenario, lambda chance: Stream(scenario, clock, caplog, chance).run())
-
-
-@block_rule(applies_to=is_exclusive, features={"renewal"}, callers=["tasks"])
-def test_provider_that_yields_once_keeps_its_lock_however_its_first_task_ends(scenario, clock, caplog):
-    async def program(chance):
-        stream = Stream(scenario, clock, caplog, chance)
-
-        async def provider():
-            lock = scenario.lock(scenario.name)
-            if not await lock.acquire():
-                yield None
-                return
-            try:
-                stream.note_leases(lock)
-                yield
-            finally:
-                await lock.release()
-
-        resource = provider()
-        await stream.first.do(resource.__anext__)
-        await stream.first.finish(stream.ending)
-        for _ in range(4):
-            await stream.let_a_renewal_pass()
-            await next_poll()
-        assert not caplog.records, stream.ending
-        assert not await is_free(scenario)
-
-        await stream.consumer(1).do(resource.aclose)
-        assert await is_free(scenario)
-        for consumer in stream.consumers:
-            await consumer.finish()
-
-    run_each(scenario, program, PROGRAMS // 3)
 
 
 async def enter_in_style(lock, style):

@@ -1,18 +1,17 @@
-"""A renewal lasts only as long as its holder. Covers signals, dropped locks and abandoned generators."""
+"""A renewal lasts only as long as its holder. Covers signals and dropped locks."""
 
 import asyncio
 import gc
 import signal
 import sys
 import threading
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt._holders import idle_blocks
 from redbolt._holders.callers import calling_thread
 from redbolt.compat.redis_py import Lock as CompatLock
 from tests.support.clients import eventually, raw
@@ -137,71 +136,6 @@ def test_expired_reentrant_leases_do_not_accumulate_in_the_thread(valkey):
             lock.lease.shorten(1)
         assert len(calling_thread().reentrant) < 100
         assert held.held
-
-
-class TestGenerators:
-    @pytest.fixture
-    def lock(self, valkey, monkeypatch):
-        """Return a lock whose lease appears short to the thread that detects idle generators."""
-        monkeypatch.setattr(idle_blocks, "_POLL_INTERVAL_S", 0.005)
-        for kind in redbolt.Lock, redbolt.asyncio.Lock:
-            monkeypatch.setattr(kind, "_renewed_lease_ns", lambda lock: 30_000_000)
-        return redbolt.Lock(valkey.url, "chat")
-
-    def test_abandoned_generator_is_reported_and_keeps_its_lock(self, lock, valkey, caplog):
-        def locked_stream():
-            with lock:
-                yield from "abc"
-
-        stream = locked_stream()
-        next(stream)
-        eventually(lambda: not idle_blocks._blocks)
-        [message] = caplog.messages
-        assert (
-            f"test_holder_lifetime.py:{locked_stream.__code__.co_firstlineno + 1}, whose generator" in message
-        )
-        assert list(stream) == ["b", "c"]
-        assert not raw(valkey, "EXISTS", "chat")
-
-    def test_single_yield_dependency_and_context_manager_are_not_reported_as_idle(self, lock, caplog):
-        def dependency():
-            with lock:
-                yield
-
-        @contextmanager
-        def manager():
-            with lock:
-                for _ in "a":
-                    yield
-
-        for _ in dependency():
-            eventually(lambda: not idle_blocks._blocks)
-        with manager():
-            assert not idle_blocks._blocks
-        assert caplog.messages == []
-
-    def test_async_generator_is_reported_only_while_waiting_for_its_consumer(self, lock, valkey, caplog):
-        async def locked_stream(source):
-            async with redbolt.asyncio.Lock(valkey.url, "chat"):
-                while True:
-                    yield await source.get()
-
-        async def main():
-            source = asyncio.Queue()
-            stream = locked_stream(source)
-            first = asyncio.ensure_future(anext(stream))
-            await asyncio.to_thread(eventually, lambda: idle_blocks._blocks)
-            [tracked_block] = idle_blocks._blocks.values()
-            until_ns = tracked_block.last_progress_ns + 3 * tracked_block.lease_ns
-            await asyncio.to_thread(eventually, lambda: tracked_block.last_progress_ns > until_ns)
-            assert caplog.messages == []
-
-            source.put_nowait("word")
-            await first
-            await asyncio.to_thread(eventually, lambda: caplog.messages)
-            await stream.aclose()
-
-        asyncio.run(main())
 
 
 @pytest.mark.slow
