@@ -18,7 +18,7 @@ from pydantic import Field, create_model
 import redbolt
 import redbolt.asyncio
 from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable
-from redbolt._idempotent import runs
+from redbolt._idempotent import reads
 from redbolt._idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
 from tests.support.clients import SLACK, eventually, raw
@@ -121,7 +121,7 @@ def test_a_holder_that_lost_its_lease_stores_nothing(make_idempotent, valkey):
 
 def test_held_lock_raises_lock_timeout_only_if_no_result_is_stored(make_idempotent, valkey, monkeypatch):
     raw(valkey, "SET", "pay:17", "other")
-    pay, record_in = make_idempotent(blocking=False), runs._record_from_votes
+    pay, record_in = make_idempotent(blocking=False), reads.record_from_votes
     with pytest.raises(LockTimeout):
         pay()
 
@@ -129,7 +129,7 @@ def test_held_lock_raises_lock_timeout_only_if_no_result_is_stored(make_idempote
         raw(valkey, "SET", RECORD_KEY, "text::5")
         return record_in(votes)
 
-    monkeypatch.setattr(runs, "_record_from_votes", stored_after_the_read)
+    monkeypatch.setattr(reads, "record_from_votes", stored_after_the_read)
     assert pay() == 5
 
 

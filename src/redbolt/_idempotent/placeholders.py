@@ -11,9 +11,19 @@ from typing import Final, Literal
 
 from redbolt._idempotent.records import without_result
 
-__all__ = ["RecordState", "placeholder_for", "rolled_back_record_for", "state_of", "withheld_since_ns"]
+__all__ = [
+    "WITHOUT_RESULT",
+    "RecordState",
+    "placeholder_for",
+    "rolled_back_record_for",
+    "state_of",
+    "withheld_since_ns",
+]
 
 type RecordState = Literal["stored", "withheld", "unknown"]
+
+WITHOUT_RESULT: Final = b"error:"
+"""How each record begins that has no result, including a placeholder."""
 
 _WITHHELD_REASON: Final = "is withheld, because its database transaction has not committed (since {} ns)"
 _ROLLED_BACK_REASON: Final = "is void, because its database transaction was rolled back"
