@@ -309,6 +309,20 @@ def test_job_that_lost_its_lock_is_logged(valkey, caplog):
     assert "LockLost: lock 'name'" in caplog.text
 
 
+# ---- An idempotent call has no result ----
+
+
+def test_reset_lets_a_function_with_an_unknown_result_run_again(valkey):
+    results = iter([object(), "paid"])  # the first cannot be stored
+    pay = redbolt.idempotent(valkey.url, "name", node_timeout=LONG_NODE_TIMEOUT)(lambda: next(results))
+    with pytest.raises(getattr(redbolt, documented("ResultUnavailable"))):
+        pay()
+    assert documented("unknown result") in run_step(valkey.url, "who NAME")
+    assert run_step(valkey.url, "reset NAME", "--yes").endswith(": reset\n")
+    assert pay() == "paid"
+    assert documented("stored result") in run_step(valkey.url, "who NAME")
+
+
 # ---- Everything is out of stock ----
 
 

@@ -57,7 +57,8 @@ MODULES_WITHOUT_REQUESTS = {
 }  # fmt: skip
 WITHOUT_REQUESTS = {
     "Admission", "Count", "EngineChoice", "Field", "Grant", "Holder", "Member", "Order", "engine",
-    "admin.Held", "admin.Usage", "idempotency.Codec", "locker.token_of", "sql.Lost", "zookeeper.Lost",
+    "admin.Held", "admin.Result", "admin.Usage", "idempotency.Codec",
+    "locker.token_of", "sql.Lost", "zookeeper.Lost",
 }  # fmt: skip
 USED_BY_ROWS = {"connect", "sql.connect", "zookeeper.connect", "locker.Keys", "jobs.job_lock"}
 FOR_SHUTDOWN = {"close", "zookeeper.close"}

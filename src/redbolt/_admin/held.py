@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
-from typing import Any, TypedDict
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, TypedDict
 
 from redbolt._base.arguments import format_seconds
 from redbolt._base.tokens import read_client_id, read_label
 from redbolt.errors import quoted
 
-__all__ = ["Held", "Usage", "decode_key", "is_count", "set_holder"]
+__all__ = ["Held", "Result", "Usage", "decode_key", "is_count", "result_text", "set_holder"]
 
 
 class Usage(TypedDict):
@@ -30,6 +30,22 @@ class Usage(TypedDict):
     used: int
     ahead: int
     booked_for: float
+    left: float | None
+
+
+class Result(TypedDict):
+    """The state of an idempotent function's result, without its contents.
+
+    Attributes:
+        state: "stored" if callers get the result; "withheld" if it waits for a database transaction to
+            commit; "unknown" if the function has run, but callers get `ResultUnavailable`.
+        age: seconds since the result got this state. None if that is not recorded, as for a result that
+            0.12.1 has stored.
+        left: seconds until the result expires and the function can run again; None if it never expires.
+    """
+
+    state: Literal["stored", "withheld", "unknown"]
+    age: float | None
     left: float | None
 
 
@@ -57,6 +73,7 @@ class Held:
         limiter: the usage, if the key is a rate limiter. ``kind`` is then None, since a limiter has no
             holder.
         quotas: the usage of each of the limiter's quotas; None if the user is not permitted to scan for them.
+        result: the state of the result, if an idempotent function has run under this name. `ls` omits it.
     """
 
     name: str
@@ -81,12 +98,18 @@ class Held:
     last_run: str | None = None
     limiter: Usage | None = None
     quotas: dict[str, Usage] | None = None
+    result: Result | None = None
 
     def as_dict(self) -> dict[str, Any]:
         """Return the attributes as a dict that can be written as JSON."""
         return asdict(self)
 
     def __str__(self) -> str:
+        if self.result is None:
+            return self._lock_text()
+        return f"{self._lock_text()}; {result_text(self.result)}"
+
+    def _lock_text(self) -> str:
         if self.error is not None:
             return f"error: {self.error}"
         if self.limiter is not None:
@@ -123,6 +146,17 @@ def _usage_text(usage: Usage) -> str:
         parts.append(f"{usage['ahead']} waiting for up to {format_seconds(usage['booked_for'])}")
     parts.append("never expires" if usage["left"] is None else f"ends in {format_seconds(usage['left'])}")
     return ", ".join(parts)
+
+
+def result_text(result: Result) -> str:
+    """Describe a result, as in "stored result, 0:05:00 old, expires in 23:55:00"."""
+    age = "age not recorded" if result["age"] is None else f"{_clock_text(result['age'])} old"
+    expiry = "never expires" if result["left"] is None else f"expires in {_clock_text(result['left'])}"
+    return f"{result['state']} result, {age}, {expiry}"
+
+
+def _clock_text(seconds: float) -> str:
+    return str(timedelta(seconds=round(seconds)))
 
 
 def is_count(held: Held) -> bool:

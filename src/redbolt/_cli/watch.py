@@ -26,8 +26,9 @@ class Sample(NamedTuple):
         """The fields that do not change merely because time passes."""
         held = self.held
         booked = held.limiter and (held.limiter["used"], held.limiter["ahead"])
+        result = held.result and held.result["state"]
         holders = held.token, held.kind, held.holds, held.others
-        return holders, held.waiting, held.other, held.error, held.next_run, booked
+        return holders, held.waiting, held.other, held.error, held.next_run, booked, result
 
     def is_renewal_of(self, earlier: Sample) -> bool:
         """Return whether the same holder's lease now expires later, allowing for both samples' latency."""

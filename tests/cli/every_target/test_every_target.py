@@ -259,6 +259,23 @@ def reset_lets_the_job_run_again(target, name):
     assert job()
 
 
+def result_is_shown_and_forgotten(target, name):
+    pay = redbolt.idempotent(target.urls[0], name)(iter(["first", "second"]).__next__)
+    assert pay() == "first"
+    [row] = target.rows("who", name, exit_code=1)
+    assert row["result"]["state"] == "stored"
+    assert row["result"]["age"] + row["result"]["left"] == pytest.approx(86_400, abs=600)
+    assert target.invoke("reset", name, input="n\n").exit_code == 1
+    assert pay() == "first"
+    assert target.invoke("reset", name, input="y\n").exit_code == 0
+    assert pay() == "second"
+
+
+def name_with_stray_braces_has_no_result(target, name):
+    for number in range(10):  # so that some names are on another server than their record's key
+        assert target.rows("who", f"{name}{{}}{number}", exit_code=1)[0]["result"] is None
+
+
 def exhausted_limiter(target, name):
     limiter = target.application.rate_limiter(name, "1/h", quotas={"tokens": "5/h"})
     assert limiter.acquire(uses={"tokens": 5})
@@ -487,6 +504,8 @@ EFFECTS = [
     Row("watch", "changes", TARGETS, watch_prints_each_change),
     Row("reset", "job", TARGETS, reset_lets_the_job_run_again),
     Row("reset", "RateLimiter", ONE_PRIMARY, reset_clears_the_limiter),
+    Row("reset", "result", ONE_PRIMARY, result_is_shown_and_forgotten),
+    Row("who", "stray-braces", ("cluster",), name_with_stray_braces_has_no_result),
     Row("stock ls", "items", ONE_PRIMARY, stock_ls_lists_the_items),
     Row("stock show", "counts", ONE_PRIMARY, stock_show_prints_the_counts),
     Row("stock reservations", "open", ONE_PRIMARY, stock_reservations_lists_open_orders),
@@ -563,6 +582,8 @@ IN_CI = {
     "unlock-Lock-postgresql-native",
     "unlock-ReentrantLock-mariadb-native",
     "reset-RateLimiter-cluster-native",
+    "reset-result-cluster-pure",
+    "reset-result-sentinel-native",
     "reset-job-zookeeper-native",
     "stock_ls-items-cluster-native",
     "stock_set-file-sentinel-pure",
