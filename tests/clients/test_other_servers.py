@@ -1,12 +1,15 @@
 """Proxies, Kvrocks, managed servers, and URLs as other tools spell them."""
 
+import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
+import redis.asyncio
 
 import redbolt
+import redbolt.asyncio
 import redbolt.compat.redis_py
 from redbolt._cli.doctor import examine_nodes
 from redbolt.local import LocalNodes
@@ -41,6 +44,23 @@ def test_first_releases_succeed_behind_twemproxy(engine_kind, lock_class, valkey
             with lock_class(client, name):
                 pass
             assert not any(raw(node, "EXISTS", name) for node in valkeys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lock_class", [redbolt.asyncio.Lock, redbolt.compat.redis_py.AsyncLock])
+async def test_releases_of_many_tasks_succeed_behind_twemproxy(engine_kind, lock_class, valkeys, tmp_path):
+    """The proxy closes the connection while releases are still unread, so the close arrives as a reset."""
+    options = {"node_timeout": 30} if lock_class is redbolt.asyncio.Lock else {}
+
+    async def use_lock(client, name):
+        async with lock_class(client, name, 60, engine=engine_kind, **options):
+            pass
+
+    with sharding_proxy(valkeys, tmp_path) as url:
+        async with redis.asyncio.Redis.from_url(url, protocol=2, driver_info=None) as client:
+            for burst in range(3):
+                await asyncio.gather(*(use_lock(client, f"lock:{burst}:{task}") for task in range(100)))
+    assert not any(raw(node, "DBSIZE") for node in valkeys)
 
 
 @pytest.mark.slow

@@ -89,6 +89,34 @@ def test_release_overtakes_an_extension_at_the_former_primary(lock, callers, pro
     assert not extending.done()
 
 
+@pytest.mark.parametrize("api", ["threads"])  # a task's release is already on the loop's connection
+def test_release_overtakes_an_extension_after_a_later_failover(lock, callers, proxy, sentinel, new):
+    hang_during(lock.reacquire, callers, proxy)
+    releasing = callers.start(lock.release)
+    assert keeps_waiting(releasing)
+
+    fail_over(sentinel, new)
+
+    releasing.result(TIMEOUT)
+    assert not raw(new, "EXISTS", "name")
+
+
+def test_release_at_a_slow_primary_does_not_wait_for_a_sentinel(lock, callers, proxy, sentinel, old, clock):
+    hang_during(lock.reacquire, callers, proxy)
+    sentinel.may_reply.clear()
+    try:
+        releasing = callers.start(lock.release)
+        assert keeps_waiting(releasing)
+        clock(2)
+        assert keeps_waiting(releasing)
+        proxy.clear_faults()
+
+        releasing.result(TIMEOUT)
+    finally:
+        sentinel.may_reply.set()
+    assert not raw(old, "EXISTS", "name")
+
+
 def test_release_that_overtakes_an_extension_reports_a_lost_lock(lock, callers, proxy, sentinel, new, clock):
     hang_during(lock.reacquire, callers, proxy)
     fail_over(sentinel, new)

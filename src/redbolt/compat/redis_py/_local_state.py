@@ -13,7 +13,9 @@ import _thread
 from types import SimpleNamespace
 from typing import Any, Final
 
-__all__ = ["PLAIN_LOCALS", "local_state"]
+from redbolt._base.clock import now_ns
+
+__all__ = ["PLAIN_LOCALS", "local_state", "note_undos_ended", "undos_ended_ns"]
 
 PLAIN_LOCALS: Final = frozenset({_thread._local, SimpleNamespace})
 """The types of ``local`` that redis-py uses. They always have a dictionary."""
@@ -26,3 +28,14 @@ def local_state(lock: Any) -> dict[str, Any]:
     except AttributeError:
         return {}
     return state
+
+
+def note_undos_ended(lock: Any) -> None:
+    """Record that the engine has finished undoing the failed attempts of the lock's current acquire."""
+    local_state(lock)["_redbolt_undos_ended_ns"] = now_ns()
+
+
+def undos_ended_ns(lock: Any) -> int:
+    """Return the time of the last `note_undos_ended`, or 0. Only a release deletes the token after that."""
+    ended_ns: int = local_state(lock).get("_redbolt_undos_ended_ns", 0)
+    return ended_ns
