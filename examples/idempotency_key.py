@@ -39,6 +39,8 @@ async def pay(
         raise HTTPException(422, "this key was used for another payment") from None
     except redbolt.LockTimeout:
         raise HTTPException(409, "this payment is still being processed") from None
+    except redbolt.ResultUnavailable:
+        raise HTTPException(500, "this payment may have been made: ask our support") from None
     except (redbolt.NodesUnavailable, redbolt.ReleaseUnconfirmed, redbolt.LockLost) as error:
         if hasattr(error, "result"):  # the charge was made, although its result may not be stored
             return error.result
