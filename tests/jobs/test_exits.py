@@ -1,4 +1,4 @@
-"""A job that calls `sys.exit` counts as done, unless the call comes from a signal handler."""
+"""A job that exits successfully counts as done, unless the exit comes from a signal handler."""
 
 import asyncio
 import signal
@@ -6,10 +6,12 @@ import subprocess
 import sys
 from functools import partial
 
+import click
 import pytest
 
 import redbolt
-from tests.support.clients import SLACK
+from tests.support import old_release
+from tests.support.clients import SLACK, raw
 
 
 def stop(number=None, frame=None):
@@ -69,6 +71,91 @@ def test_exit_from_a_signal_handler_does_not_mark_the_job_done(exit_job, valkey,
 def test_exit_from_a_direct_call_of_the_signal_handler_marks_the_job_done(exit_job, valkey):
     exit_job(stop, stop)
     assert is_done(valkey.url)
+
+
+def exit_click(code):
+    click.Context(click.Command("report")).exit(code)
+
+
+def exit_typer(code):
+    """Typer has its own copy of Click's class."""
+    raise type("Exit", (RuntimeError,), {"__module__": "typer._click.exceptions", "exit_code": code})
+
+
+def exit_other_library(code):
+    raise type("Exit", (RuntimeError,), {"__module__": "clicker", "exit_code": code})
+
+
+def replace_celery_task():
+    from celery import Celery
+
+    with Celery(set_as_current=False) as app:
+        task = app.task(stop, shared=False, lazy=False)
+        replacement = task.s()
+        replacement.freeze = replacement.delay = lambda *_: None  # so that no broker is needed
+        task.push_request(id="1")
+        task.replace(replacement)
+
+
+def ignore_celery_task():
+    from celery.exceptions import Ignore
+
+    raise Ignore
+
+
+@pytest.mark.parametrize(
+    ("end", "error_name", "is_success"),
+    [
+        (partial(sys.exit, 0), "SystemExit", True),
+        (partial(sys.exit, 1), "SystemExit", False),
+        (partial(exit_click, 0), "Exit", True),
+        (partial(exit_click, 1), "Exit", False),
+        (partial(exit_typer, 0), "Exit", True),
+        (partial(exit_other_library, 0), "Exit", False),
+        pytest.param(replace_celery_task, "Ignore", True, marks=pytest.mark.heavy),
+        pytest.param(ignore_celery_task, "Ignore", False, marks=pytest.mark.heavy),
+    ],
+    ids=["sys-0", "sys-1", "click-0", "click-1", "typer-0", "other-0", "celery-replace", "celery-ignore"],
+)
+def test_only_a_successful_exit_prevents_a_second_run(decorate_job, valkey, end, error_name, is_success):
+    idempotent = redbolt.idempotent(valkey.url, "pay:{order_id}")
+    for decorator in (redbolt.once(valkey.url, "report", "24h"), idempotent):
+        with pytest.raises(BaseException, check=lambda error: type(error).__name__ == error_name):
+            decorate_job(decorator, lambda _: end())()
+
+    assert is_done(valkey.url) == is_success
+    retry = decorate_job(idempotent, lambda _: "ran again")
+    if is_success:
+        with pytest.raises(redbolt.ResultUnavailable, match=f"unknown, because .* ended with {error_name}"):
+            retry()
+    else:
+        assert retry() == "ran again"
+
+
+def test_exit_after_a_lost_lease_logs_that_a_retry_runs_again(valkey, caplog):
+    @redbolt.idempotent(valkey.url, "pay")
+    def pay():
+        raw(valkey, "DEL", "pay")
+        sys.exit(0)
+
+    with pytest.raises(SystemExit):
+        pay()
+    assert "has run, but a retry may run it again" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+def test_the_last_release_does_not_repeat_a_function_with_an_unknown_result(valkey):
+    with pytest.raises(SystemExit):
+        redbolt.idempotent(valkey.url, "pay:{code}", fingerprint=True)(lambda code: sys.exit(code))(0)
+
+    program = f"""import redbolt
+try:
+    redbolt.idempotent({valkey.url!r}, "pay:{{code}}", fingerprint=True)(lambda code: "ran again")(0)
+except redbolt.ResultUnavailable as error:
+    print(error)
+"""
+    assert b"its result is unknown" in old_release.run("-c", program)
 
 
 GEVENT = "import gevent.monkey; gevent.monkey.patch_all()"

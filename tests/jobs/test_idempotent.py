@@ -17,7 +17,7 @@ from pydantic import Field, create_model
 
 import redbolt
 import redbolt.asyncio
-from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable
+from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable, TransactionError
 from redbolt._idempotent import reads
 from redbolt._idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
@@ -113,10 +113,22 @@ def test_next_caller_runs_the_function_if_the_first_call_raised(make_idempotent)
 
 
 def test_a_holder_that_lost_its_lease_stores_nothing(make_idempotent, valkey):
-    with pytest.raises(LockLost) as caught:
+    with pytest.raises(LockLost, match=r"The function has run.* a retry runs it again") as caught:
         make_idempotent(lambda _: raw(valkey, "DEL", "pay:17"))()
+    assert "nothing was written" not in str(caught.value)
     assert caught.value.result == 1
     assert raw(valkey, "GET", RECORD_KEY) is None
+
+
+def test_error_of_a_refused_result_says_that_the_function_has_run(make_idempotent, valkey):
+    with pytest.raises(TransactionError, match=r"The function has run.* a retry runs it again"):
+        make_idempotent(lambda _: raw(valkey, "RPUSH", RECORD_KEY, "other data"))()
+
+
+def test_error_before_the_run_does_not_say_that_the_function_has_run(make_idempotent, valkey):
+    raw(valkey, "SET", "pay:17", "other")
+    with pytest.raises(LockTimeout, check=lambda error: not hasattr(error, "__notes__")):
+        make_idempotent(blocking=False)()
 
 
 def test_held_lock_raises_lock_timeout_only_if_no_result_is_stored(make_idempotent, valkey, monkeypatch):
@@ -162,13 +174,16 @@ def test_method_may_recurse_only_with_a_different_name(decorator):
             call()
 
 
-def test_waiter_runs_the_function_if_the_first_call_is_cancelled(decorator, valkey):
+def test_waiters_get_the_result_of_a_call_that_is_cancelled(decorator, valkey):
     began = asyncio.Event()
+    answered = asyncio.Event()
 
     @decorator()
     async def pay(order_id, caller):
         began.set()
-        return caller or await asyncio.Future()
+        if caller == 0:
+            await answered.wait()
+        return caller
 
     async def main():
         first = asyncio.create_task(pay(17, 0))
@@ -176,7 +191,10 @@ def test_waiter_runs_the_function_if_the_first_call_is_cancelled(decorator, valk
         others = asyncio.gather(*(pay(17, caller) for caller in range(1, 20)))
         await pay(18, 1)  # gives the other callers time to find no result and start waiting
         first.cancel()
-        assert len(set(await others)) == 1
+        answered.set()
+        assert set(await others) == {0}
+        await asyncio.wait([first])
+        assert first.cancelled()
         assert await redbolt.asyncio.forget_result(valkey.url, "pay:17")
         assert await pay(17, 99) == 99
 
