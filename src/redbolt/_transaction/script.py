@@ -5,23 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from hashlib import sha1
+from typing import Final
 
 from redbolt._redis.commands import COMMIT, RUN_AND_COMMIT, Command
 from redbolt._redis.packing import MAX_PACKED_BYTES
 from redbolt._transaction.changes import Changes
 from redbolt._transaction.commands import (
     ASSIGN,
+    ASSIGN_FIELD,
     DELETE,
     ITEM_COMMAND,
     ITEM_KEY,
     MAX_BYTES,
     CommandArguments,
-    keys_of,
     required_key_types,
 )
+from redbolt._transaction.key_positions import has_known_keys, keys_of
 from redbolt._transaction.replies import add_low_bit_reads
 
 __all__ = ["Script"]
+
+_CONFIRM_KEYS: Final = b"?"
+"""Precedes a command whose keys the script must look up on the server."""
 
 
 @lru_cache
@@ -138,5 +143,7 @@ def _encode_commands(
             for key in keys_of(command):
                 indexes.setdefault(key, first + len(indexes))
             command = add_low_bit_reads(command)[0]
+            if command[0] != ASSIGN_FIELD and not has_known_keys(command):
+                command = (_CONFIRM_KEYS, *command)
         arguments += (b"%d" % len(command), *command)
     return indexes, [b"%d" % keys_at_risk, required_key_types(commands) if keys_at_risk else b"", *arguments]

@@ -11,6 +11,8 @@
 -- There are three pseudo-commands. "=" sets a string, optionally with a TTL, and "-" deletes a key. Both take
 -- an index into KEYS as their first argument. "H=" sets one hash field and preserves the field's TTL.
 --
+-- The word "?" precedes a command that the client does not know. KEYS has only its first argument.
+--
 -- The receipt also stores the commands' replies, unless they are too long for a client to read. Each reply
 -- starts with its type: ":" integer, "~" rounded integer, "$" string, "+" status, "*" list, "_" nil.
 local function encoded(reply)
@@ -79,12 +81,32 @@ local function is_irreversible(command)
   return name == 'spublish' or name == 'copy' and #command > 4
 end
 
+-- Return why a command that the client does not know must not run, or nil. An undo would miss any key other
+-- than its first argument.
+local function key_problem(command)
+  local name, keys = command[1], pcall('command', 'getkeys', unpack(command))
+  local problem = error_of(keys)
+  if problem and string.find(problem, 'Invalid command') then
+    return 'unknown command ' .. name
+  elseif problem then
+    return 'COMMAND GETKEYS does not report the keys of ' .. name .. ': ' .. problem
+  elseif #keys ~= 1 or keys[1] ~= command[2] then
+    return name .. ' cannot be part of a transaction unless its first argument is its only key'
+  end
+end
+
 local at_risk, types, commands, by_key = tonumber(ARGV[at]), ARGV[at + 1], {}, {}
 at = at + 2
 while at <= #ARGV do
   local command = {unpack(ARGV, at + 1, at + ARGV[at])}
   commands[#commands + 1], at = command, at + #command + 1
-  if command[1] == '=' or command[1] == '-' then
+  if command[1] == '?' then
+    table.remove(command, 1)
+    local problem = key_problem(command)
+    if problem then
+      return refuse('FAILED ' .. #commands .. ' ' .. problem)
+    end
+  elseif command[1] == '=' or command[1] == '-' then
     local key = KEYS[tonumber(command[2])]
     local key_type = (command[1] == '-' or is_string[key]) and 'string' or call('type', key).ok
     if key_type ~= 'string' and key_type ~= 'none' then
