@@ -21,7 +21,6 @@ import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
 from redbolt._base import events
 from redbolt._base.clock import sleep_until
-from redbolt._base.log import warn_once
 from redbolt._engine.cluster import Cluster
 from redbolt._engine.drivers import Sleep
 from redbolt._engine.slot_engine import SlotEngine
@@ -614,7 +613,7 @@ def test_lock_survives_a_removed_server_and_a_missing_password_raises_setup_erro
 
 @pytest.mark.parametrize("base", [redis.RedisCluster, valkey.ValkeyCluster, redis.asyncio.RedisCluster])
 @pytest.mark.heavy
-def test_prefixing_cluster_client_warns_for_locks_and_raises_for_transactions(cluster, base, caplog):
+def test_prefixing_cluster_client_needs_its_prefix_for_locks_and_transactions(cluster, base):
     class Prefixing(base):
         tenant = "shop:"
 
@@ -623,18 +622,14 @@ def test_prefixing_cluster_client_warns_for_locks_and_raises_for_transactions(cl
                 arguments = ("SET", self.tenant + arguments[1], *arguments[2:])
             return super().execute_command(*arguments, **options)
 
-    async def uses_unprefixed_key(name):
-        async with redbolt.asyncio.Lock(client, name):
-            return Lock(f"cluster://{cluster[0].host}:{cluster[0].port}", name.encode()).locked()
-
-    warn_once.cache_clear()
     client = Prefixing(cluster[0].host, cluster[0].port, encoding="latin-1")
     lock = redbolt.asyncio.Lock(client, "{a}", prefix="shop:")
-    assert not caplog.messages
-    assert [asyncio.run(uses_unprefixed_key(name)) for name in ("name", "größe")] == [True, True]
-    assert ["do not exclude one another" in message for message in caplog.messages] == [True]
+    with pytest.raises(ValueError, match="give the lock prefix='shop:'"):
+        redbolt.asyncio.Lock(client, "name")
+    with pytest.raises(ValueError, match="encodes names in latin-1"):
+        redbolt.asyncio.Lock(client, "größe", prefix="shop:")
     with pytest.raises(ValueError, match=r"'shop:\{a\}:stock'"):
         lock.transaction("{a}:stock")
     client.tenant = "bank:"
-    with pytest.raises(ValueError, match=r"'bank:\{a\}:stock'"):
-        redbolt.asyncio.Lock(client, "{a}").transaction("{a}:stock")
+    with pytest.raises(ValueError, match="give the lock prefix='bank:'"):
+        redbolt.asyncio.Lock(client, "{a}", prefix="shop:")

@@ -6,14 +6,14 @@ import redis
 from pydantic import RedisDsn, SecretStr
 
 from redbolt import Node
-from redbolt._base.log import warn_once
 from redbolt._cli.commands import cli
 from redbolt.node import as_node
 
 
 @pytest.mark.parametrize(
-    ("given", "warns"),
+    ("given", "is_refused"),
     [
+        ("redis://", True),
         ("redis://:7000/0", True),
         ("redis:///0", True),
         ("rediss://:sesame@:7000", True),
@@ -28,12 +28,14 @@ from redbolt.node import as_node
         ({"unix_socket_path": "/run/valkey.sock"}, False),
     ],
 )
-def test_empty_host_warns_once(given, warns, caplog):
-    warn_once.cache_clear()
-    for _ in range(2):
-        Node.from_url(given) if isinstance(given, str) else Node.from_client(redis.Redis(**given))
-    assert caplog.text.count("empty host") == warns
-    assert "sesame" not in caplog.text
+def test_empty_host_is_refused(given, is_refused):
+    server = given if isinstance(given, str) else redis.Redis(**given)
+    if is_refused:
+        with pytest.raises(ValueError, match="empty host") as caught:
+            as_node(server)
+        assert "sesame" not in str(caught.value)
+    else:
+        assert isinstance(as_node(server), Node)
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,7 @@ async def test_the_keys_of_commands_are_checked_against_the_encoding(data):
 
 
 def test_key_must_include_the_suffix_that_the_client_adds():
-    # Test the check directly, since locks accept a key suffix only from a cluster client.
+    # Test the check directly, since locks refuse a client that adds a suffix.
     forms = [KeyForm(before=b"shop:", after=b":v2")]
     check_data_key(forms, "shop:stock:v2")
     with pytest.raises(ValueError, match=r"'shop:' before and ':v2' after .* server: 'shop:stock:v2'"):
