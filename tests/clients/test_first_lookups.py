@@ -125,16 +125,34 @@ def test_wait_for_a_silent_majority_leaves_the_call_enough_time(service, limit):
 
 
 @pytest.mark.parametrize(
-    ("timeout", "gaps_before", "gaps_after"),
-    [(3, 0, 12), (3, 20, 12), (0.6, 0, 7), (0.6, 4, 3), (0.6, 20, 1), (0.15, 0, 1)],
+    ("timeout", "gap_ms", "gaps_before", "gaps_after"),
+    [
+        (3, 20, 0, 12),
+        (3, 20, 20, 12),
+        (0.6, 20, 0, 7),
+        (0.6, 20, 4, 3),
+        (0.6, 20, 20, 1),
+        (0.15, 20, 0, 1),
+        (2, 200, 0, 3),
+        (2, 200, 2, 1),
+        (60, 200, 0, 12),
+    ],
 )
-def test_wait_ends_after_250_ms_or_a_quarter_of_the_timeout(monkeypatch, timeout, gaps_before, gaps_after):
-    """Counts the gaps of 20 ms before and after the only answer. The default timeout is 3 seconds."""
+def test_wait_ends_after_twelve_gaps_or_a_quarter_of_the_timeout(
+    monkeypatch, timeout, gap_ms, gaps_before, gaps_after
+):
+    """Counts the gaps before and after the only answer. Each takes 20 ms, or longer in a busy process."""
     primary = SentinelPrimary("shop", (("127.0.0.1", 1), ("127.0.0.1", 2)))
     state = PrimaryState(primary.label)
     state.note_timeout(timeout)
     state.report(Answer(1, ("127.0.0.1", 3)), has_contact=True, position=0, asked_ns=1)
     results = Mock(get=Mock(side_effect=[*[Empty] * gaps_before, None, *[Empty] * 20]))
+
+    def now_ns():
+        gaps = results.get.call_count - (results.get.call_count > gaps_before)
+        return gaps * gap_ms * 1_000_000
+
+    monkeypatch.setattr("redbolt._clients.sentinel.now_ns", now_ns)
     monkeypatch.setattr("redbolt._clients.sentinel.helper_queue", lambda: results)
     monkeypatch.setattr("redbolt._clients.sentinel.start_helper_thread", Mock())  # so nobody is asked
 
