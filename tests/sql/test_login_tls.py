@@ -1,8 +1,10 @@
 """Every TLS setting is honoured. The servers require TLS, so a successful login proves that it is used."""
 
 import ssl
+import traceback
+from base64 import b64encode
 from pathlib import Path
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import pytest
 
@@ -228,3 +230,37 @@ def test_error_does_not_show_a_key_that_is_given_in_place_of_its_path(server, dr
     with pytest.raises(SetupError, match="TLS file") as caught:
         Lock(url, "name").acquire(blocking=False)
     assert "PRIVATE KEY" not in str(caught.value)
+
+
+KEY_FORMS = {
+    "as it is": lambda key: key,
+    "on one line": lambda key: key.replace("\n", "\\n"),
+    "in quotes": lambda key: f'"{key}"',
+    "with a colon": lambda key: f"Bag Attributes: none\n{key}",
+    "without its header": lambda key: "".join(key.splitlines()[1:-1]),
+    "quoted, without its header": lambda key: '"' + "".join(key.splitlines()[1:-1]) + '"',
+    "encoded again": lambda key: b64encode(key.encode()).decode(),
+}
+
+
+def login_error(server, option, value):
+    """Return the traceback of a login with this TLS option."""
+    options = {"sslmode": "verify-ca", "sslrootcert": server.certificate.path, "sslcert": server.client.path}
+    query = urlencode(options | {option: value}, quote_via=quote)
+    with pytest.raises(SetupError) as caught:
+        lock_once(f"{server.url}?{query}")
+    return "".join(traceback.format_exception(caught.value))
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("option", ["sslkey", "sslrootcert"])
+def test_error_shows_the_path_of_a_tls_file_but_never_a_key(tls_postgresql, option, caplog):
+    key = Path(tls_postgresql.client.key).read_text()
+    for name, form in KEY_FORMS.items():
+        shown = login_error(tls_postgresql, option, form(key)) + caplog.text
+        assert "take the path of a file" in shown, name
+        assert key.splitlines()[1] not in shown, name
+        assert form(key)[40:80] not in shown, name
+
+    for path in "/run/secrets/key", str(tls_postgresql.home / ("missing" * 9) / "client.pem"):
+        assert path in login_error(tls_postgresql, option, path)
