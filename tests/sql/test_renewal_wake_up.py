@@ -10,8 +10,12 @@ from unittest import mock
 
 import pytest
 
+import redbolt
+import redbolt.sql
 from redbolt._base import greenlets
 from redbolt._base.monotonic_event import MonotonicEvent
+from redbolt._sql.database import _databases
+from tests.support.clients import eventually
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counting descriptors needs /proc")
 
@@ -87,3 +91,31 @@ def test_pipe_that_the_program_has_closed_is_not_replaced():
         event.set()
         event.wait(3600)
     event.close()
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("waker", ["close", "relay"])
+def test_pipe_stays_open_while_another_thread_writes_to_it(database, monkeypatch, waker):
+    """Otherwise the byte could land in a file that has taken the descriptor's number."""
+    with redbolt.sql.Lock(database.url, "name"):
+        (renewer,) = [each for each in _databases.values() if each._held]
+    pipe = renewer._wake._pipe
+    eventually(pipe.is_intact)
+    thread = renewer._thread
+    real_wake = type(pipe).wake
+    was_intact = []
+
+    def stalled_wake(self):
+        real_wake(self)
+        if self is pipe and not was_intact:
+            renewer._thread = None  # tells the renewal thread to end
+            thread.join(0.3)  # times out, since that thread waits for this call
+            was_intact.append(pipe.is_intact())
+
+    monkeypatch.setattr(type(pipe), "wake", stalled_wake)
+    if waker == "close":
+        redbolt.close()
+    else:
+        renewer._relay_to_renewal_thread(lambda: None)
+    assert was_intact == [True]
+    eventually(lambda: not pipe.is_intact())
