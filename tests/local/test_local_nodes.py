@@ -238,6 +238,26 @@ def test_a_cluster_starts_on_servers_that_cannot_choose_their_cluster_port(tmp_p
         assert len(raw(cluster[0].url, "CLUSTER", "SLOTS")) == 3
 
 
+@pytest.mark.slow
+def test_a_cluster_starts_on_servers_that_protect_their_cluster_bus(tmp_path):
+    like_redis_8_12 = tmp_path / "server"
+    like_redis_8_12.write_text(f"""#!/bin/bash
+        case "$*" in
+        *"--cluster-bus-port-protected-mode no") set -- "${{@:1:$#-2}}";;
+        *--cluster-enabled*) echo "cluster-bus-port-protected-mode is enabled but tls-cluster is not"; exit 1
+        esac
+        exec "{find_server()}" "$@"
+    """)
+    like_redis_8_12.chmod(0o755)
+    with LocalCluster(1, 0, server=like_redis_8_12) as cluster:
+        assert len(raw(cluster[0].url, "CLUSTER", "SLOTS")) == 1
+
+    with pytest.raises(RuntimeError, match="protected-mode is enabled"):
+        LocalCluster(
+            1, 0, server=like_redis_8_12, config=("--cluster-bus-port-protected-mode", "yes")
+        ).__enter__()
+
+
 def test_explicitly_configured_port_in_use_raises() -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = str(other.getsockname()[1])
