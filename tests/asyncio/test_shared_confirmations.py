@@ -204,8 +204,8 @@ def test_request_resent_on_another_connection_needs_a_new_wait_command(primary, 
     """After READONLY the attempt is resent. The reply to the first WAIT must not confirm the second write."""
 
     async def main(proxy):
-        await connect(proxy.url, engine_kind, TOO_MANY_REPLICAS)
         [lock] = locks(proxy.url, engine_kind, TOO_MANY_REPLICAS, count=1)
+        await lock.locked()  # connects; a failed write would leave replies on their way
         raw(primary, "SET", "lock-0", "another holder")  # so that the first send writes nothing
         proxy.replace_reply(READONLY)
         waits = WaitCounter(primary)
