@@ -20,7 +20,7 @@ from redbolt import ResultUnavailable
 from tests.support.clients import raw
 from tests.support.event_loops import run, run_loop_iterations
 
-LEASE = 3600  # far beyond a test's time limit, so that only `pass_time` can end the grace period
+LEASE = 30  # also the time for which a failing test can ignore its cancellation
 
 
 @pytest.fixture(params=["asyncio", "uvloop", "eager"])
@@ -55,7 +55,7 @@ def on_loop(test, moves_clock=False):
             finally:
                 await redbolt.asyncio.close()
 
-        run(main, "asyncio" if kind == "eager" else kind, limit=10 * LEASE if moves_clock else 10)
+        run(main, "asyncio" if kind == "eager" else kind, limit=3 * LEASE if moves_clock else 10)
 
     return call
 
@@ -272,7 +272,7 @@ async def test_function_that_fails_after_a_cancellation_runs_again(idempotent, p
 
 
 async def hang():
-    await asyncio.Future()
+    await asyncio.sleep(5 * LEASE)
 
 
 async def fail():
@@ -409,11 +409,11 @@ async def test_hung_function_is_cancelled_one_lease_after_the_first_cancellation
 
 
 async def call_with_asyncio_timeout(pay):
-    await asyncio.wait_for(pay(), 100)
+    await asyncio.wait_for(pay(), 20)
 
 
 async def call_with_anyio_timeout(pay):
-    with anyio.fail_after(100):
+    with anyio.fail_after(20):
         await pay()
 
 
@@ -422,7 +422,7 @@ async def call_with_anyio_timeout(pay):
 async def test_timeout_around_a_hung_function_raises_timeout_error(idempotent, provider, call):
     pay = idempotent(provider.charge)
     task = await provider.start(call(pay))
-    await pass_time(100)
+    await pass_time(20)
     await pass_time(LEASE)
     with pytest.raises(TimeoutError):
         await task
