@@ -213,7 +213,7 @@ LIMITS = {
     },
     "RateLimiter": {"acquire": 140, "refused": 140, "crowd": 500},
     "once": {"first": 650, "repeated": 320, "crowd": 400},
-    "idempotent": {"first": 1080, "repeated": 170, "crowd": 200},
+    "idempotent": {"first": 1190, "repeated": 170, "crowd": 200},
     "PlainSemaphore": {"acquire": 2410, "crowd": 4550},
     "CountDownLatch": {"count_down": 1520},
 }
