@@ -14,6 +14,7 @@ import redbolt.compat.redis_py
 from redbolt._cli.doctor import examine_nodes
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
+from tests.support.event_loops import on_loop
 from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
 from tests.support.twemproxy import sharding_proxy
 
@@ -48,6 +49,7 @@ def test_first_releases_succeed_behind_twemproxy(engine_kind, lock_class, valkey
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lock_class", [redbolt.asyncio.Lock, redbolt.compat.redis_py.AsyncLock])
+@on_loop
 async def test_releases_of_many_tasks_succeed_behind_twemproxy(engine_kind, lock_class, valkeys, tmp_path):
     """The proxy closes the connection while releases are still unread, so the close arrives as a reset."""
     options = {"node_timeout": 30} if lock_class is redbolt.asyncio.Lock else {}
@@ -60,6 +62,7 @@ async def test_releases_of_many_tasks_succeed_behind_twemproxy(engine_kind, lock
         async with redis.asyncio.Redis.from_url(url, protocol=2, driver_info=None) as client:
             for burst in range(3):
                 await asyncio.gather(*(use_lock(client, f"lock:{burst}:{task}") for task in range(100)))
+    await redbolt.asyncio.close()
     assert not any(raw(node, "DBSIZE") for node in valkeys)
 
 

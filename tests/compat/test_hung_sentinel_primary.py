@@ -44,7 +44,8 @@ def connect(sentinel, harness, callers, proxy):
 
     def connect(socket_timeout=SOCKET_TIMEOUT):
         options = {"protocol": 2, "retry": harness.retry(NoBackoff(), 0)}
-        sentinels = harness.module.Sentinel([(sentinel.host, sentinel.port)], sentinel_kwargs=options)
+        patient = {**options, "socket_timeout": SOCKET_TIMEOUT}
+        sentinels = harness.module.Sentinel([(sentinel.host, sentinel.port)], sentinel_kwargs=patient)
         harness.close_later(sentinels.sentinels[0])
         client = sentinels.master_for(sentinel.service, socket_timeout=socket_timeout, **options)
         return harness.close_later(client)
