@@ -108,5 +108,7 @@ class Call:
         """Log a failure to store the record, since the caller sees only its cancellation or exit."""
         if self._interruption is not None or self._return_value is not _NOT_RETURNED:
             logging.getLogger("redbolt").warning(
-                "an idempotent function has run, but a retry may run it again: %s", str(error)
+                "an idempotent function has run, but a retry may run it again. %s: %s",
+                type(error).__name__,
+                str(error),
             )
