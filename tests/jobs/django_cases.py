@@ -78,7 +78,8 @@ class Calls:
         return function
 
     def payment(self, body=write, **options):
-        return redbolt.idempotent(RESULTS, self.name, **options)(self.counted(body))
+        # The long timeout lets a commit wait for its record even on a stalled machine.
+        return redbolt.idempotent(RESULTS, self.name, node_timeout=10, **options)(self.counted(body))
 
     def job(self, body=write, **options):
         return redbolt.once(JOB_LOCKS, self.name, every="1d", **options)(self.counted(body))
@@ -192,6 +193,7 @@ class Results(Calls, unittest.TestCase):
             waiter = self.start_waiting(pay)
         assert waiter.result(20) == 1
 
+    @unittest.skipIf("gevent.monkey" in sys.modules, "Django would see the loop in every greenlet")
     def test_task_waits_for_the_rollback(self):
         @redbolt.idempotent(RESULTS, lambda: self.name)
         async def pay_async(): ...

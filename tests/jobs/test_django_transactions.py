@@ -33,10 +33,15 @@ def test_on_sqlite(forced_engine, valkey, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("with_gevent", [False, True], ids=["threads", "gevent"])
 @pytest.mark.parametrize("kind", DATABASES)
-def test_on_a_database_server(forced_engine, valkey, request, kind, with_gevent):
-    check_cases(valkey.url, request.getfixturevalue(kind).url, with_gevent=with_gevent)
+def test_on_a_database_server(forced_engine, valkey, request, kind):
+    check_cases(valkey.url, request.getfixturevalue(kind).url)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", DATABASES)
+def test_under_gevent(valkey, request, kind):
+    check_cases(valkey.url, request.getfixturevalue(kind).url, with_gevent=True)
 
 
 @pytest.mark.slow
