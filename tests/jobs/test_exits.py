@@ -132,10 +132,10 @@ def test_only_a_successful_exit_prevents_a_second_run(decorate_job, valkey, end,
         assert retry() == "ran again"
 
 
-def test_exit_after_a_lost_lease_logs_that_a_retry_runs_again(valkey, caplog):
+def test_exit_whose_record_is_refused_logs_that_a_retry_runs_again(valkey, caplog):
     @redbolt.idempotent(valkey.url, "pay")
     def pay():
-        raw(valkey, "DEL", "pay")
+        raw(valkey, "RPUSH", "redbolt_result:{pay}", "other data")
         sys.exit(0)
 
     with pytest.raises(SystemExit):

@@ -482,7 +482,7 @@ async def test_cancellation_is_not_postponed_once_the_lease_has_ended(valkey, pr
 @on_loop
 async def test_cancelled_caller_logs_that_no_result_was_stored(idempotent, provider, valkey, caplog):
     task = await provider.start(idempotent(provider.charge)())
-    raw(valkey, "DEL", "pay:0")
+    raw(valkey, "RPUSH", "redbolt_result:{pay:0}", "other data")
     await provider.answer_after(task.cancel)
     await asyncio.wait([task])
 

@@ -106,6 +106,8 @@ class Call:
 
     def _log_hidden(self, error: LockError) -> None:
         """Log a failure to store the record, since the caller sees only its cancellation or exit."""
+        if isinstance(error, LockLost):  # every loss is logged already
+            return
         if self._interruption is not None or self._return_value is not _NOT_RETURNED:
             logging.getLogger("redbolt").warning(
                 "an idempotent function has run, but a retry may run it again. %s: %s",
