@@ -51,6 +51,7 @@ def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequenc
             ),
             "REDBOLT_ENGINE": engine,
             "REDBOLT_PEER_CLASS": class_,
+            "REDBOLT_PEER_CLIENTS": suite.clients,
             "REDBOLT_PEER_COUNTS": str(counts_file),
             "REDBOLT_PEER_LIBRARY": suite.library,
             "REDBOLT_PEER_REPORT": str(report_file),
@@ -89,7 +90,8 @@ def run(python: Path, suite: Suite, class_: str, engine: str, arguments: Sequenc
 def _name_of(suite: Suite) -> str:
     if suite.sdist is None:
         return f"{suite.library}, {Path(suite.tests).name}"
-    return f"{suite.library} {suite.sdist.version}, {suite.tests}"
+    clients = "" if suite.clients == "default" else f", {suite.clients} connections"
+    return f"{suite.library} {suite.sdist.version}, {suite.tests}{clients}"
 
 
 def _fill_placeholders(text: str, node: LocalNode) -> str:
@@ -127,9 +129,11 @@ def _check_run(
         problems.append(f"the library was {report['path']}")
     if report["engine"] != engine:
         problems.append(f"the engine was {report['engine']}")
-    # After install(), redis-py still sends the commands for pipelines, single-connection clients and mocks.
-    if class_ == INSTALL:
-        has_expected_counts = bool(counts["ours"]) == (suite.is_pooled and not suite.pipelined)
+    if class_ == INSTALL and suite.clients == "pooled":
+        has_expected_counts = counts["ours"] and not counts["theirs"]
+    elif class_ == INSTALL:
+        # redis-py still sends the commands for pipelines, single-connection clients and mocks.
+        has_expected_counts = bool(counts["ours"]) == (suite.clients != "single" and not suite.pipelined)
     else:
         has_expected_counts = counts["ours"] and counts["theirs"] == (
             counts["ours"] if suite.pipelined and class_ == DROP_IN else 0

@@ -40,6 +40,13 @@ def _share_fake_clock(request: pytest.FixtureRequest, monkeypatch: pytest.Monkey
             monkeypatch.setattr(redis_py._lock, "mod_time", fake)
 
 
+@pytest.fixture(autouse=True)
+def _pool_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a pooled run, keep redis-py's fixtures from reducing each client to a single connection."""
+    if os.environ["REDBOLT_PEER_CLIENTS"] == "pooled":
+        monkeypatch.setattr("redis.Redis.client", lambda client: client)
+
+
 def pytest_collection_finish() -> None:
     """Replace the lock classes that the tests and their library have imported since Python started."""
     sitecustomize.substitute()
