@@ -106,9 +106,11 @@ def test_pipe_stays_open_while_another_thread_writes_to_it(database, monkeypatch
     was_intact = []
 
     def stalled_wake(self):
-        real_wake(self)
-        if self is pipe and not was_intact:
+        is_stalled = self is pipe and not was_intact
+        if is_stalled:
             renewer._thread = None  # tells the renewal thread to end
+        real_wake(self)
+        if is_stalled:
             thread.join(0.3)  # times out, since that thread waits for this call
             was_intact.append(pipe.is_intact())
 
