@@ -94,6 +94,24 @@ def test_every_option_allows_one_successful_run_per_period(node: LocalNode) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("schedule", "command", "owner"),
+    [
+        (("--every", "1h"), ("ZADD", "report", "1", "call"), "rate limiter"),
+        (("--cron", "* * * * *"), ("SET", "report", "3"), "semaphore"),
+    ],
+    ids=["every", "cron"],
+)
+def test_job_refuses_the_name_of_a_limiter_or_semaphore(
+    node: LocalNode, schedule: tuple[str, ...], command: tuple[str, ...], owner: str
+) -> None:
+    raw(node, *command)
+    result = redbolt_run("report", *schedule, "--", "echo", "made")
+    assert (result.returncode, result.stdout) == (69, "")
+    assert owner in result.stderr
+
+
+@pytest.mark.slow
 def test_nested_job_does_not_inherit_the_fence_of_the_outer_run(node: LocalNode) -> None:
     inner = [sys.executable, "-m", "redbolt", "run", "report", "--every", "24h", "--"]
     result = redbolt_run("backup", "--", *inner, "sh", "-c", "echo $REDBOLT_LOCK $REDBOLT_FENCE")

@@ -20,6 +20,7 @@ from redbolt._base.tokens import sanitize
 from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
 from redbolt.errors import LockError, LockNotOwned, quoted
+lazy from redbolt._jobs.name_clashes import refuse_name_clash
 
 __all__ = ["EXIT_HELD", "EXIT_LOST", "EXIT_UNAVAILABLE", "run"]
 
@@ -100,6 +101,8 @@ def run(
             if skipped:
                 report(f"{quoted(lock.name)} is taken: {_describe_holder(lock)}")
                 refused()
+            else:  # a silent skip would hide that the job can never run
+                refuse_name_clash(lock)
             return skipped
         code = _run(backend, lock, command, ttl, max_hold, single_child)
         if code == 0:
