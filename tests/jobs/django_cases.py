@@ -23,8 +23,10 @@ from django.test import TestCase
 import redbolt
 import redbolt.asyncio
 from redbolt._base.background import ForegroundThread
+from redbolt._holders import open_transaction
 from redbolt._idempotent import withholding
 from redbolt._idempotent.placeholders import state_of
+from redbolt._jobs import django_writes
 from tests.support.clients import eventually, raw
 from tests.until_commit.settings import django_database
 
@@ -254,7 +256,7 @@ class Results(Calls, unittest.TestCase):
 
         raw(RESULTS, "CLIENT", "UNPAUSE")
         assert [pay(suffix) for suffix in "abc"] == [None] * 3
-        eventually(lambda: all(thread.name != "redbolt-result" for thread in threading.enumerate()), 20)
+        eventually(lambda: all(thread.name != "redbolt-outcome" for thread in threading.enumerate()), 20)
 
 
 class Jobs(Calls, unittest.TestCase):
@@ -293,6 +295,48 @@ class Jobs(Calls, unittest.TestCase):
         with atomic():
             self.job(lambda: (write(), connection.close()))()
         assert self.job(int)() == 2
+
+
+@unittest.skipUnless(JOB_LOCKS == RESULTS, "a lock on SQL warns only at its release")
+class Warnings(Calls, unittest.TestCase):
+    def warnings(self, block, function):
+        """Call a function in a block, and return how the warnings begin that a new process would log."""
+        self.name += "x"
+        threading.current_thread().name = self.name  # an acquire checks once for each thread name and line
+        with (
+            patch.object(django_writes, "warn_once") as warn,
+            patch.object(open_transaction, "warn_once", warn),
+            block,
+            suppress(ZeroDivisionError),
+        ):
+            function()
+        return {call.args[0][:10] for call in warn.call_args_list}
+
+    def test_transaction_that_is_followed_does_not_warn(self):
+        for decorate in self.job, self.payment:
+            assert not self.warnings(atomic(), decorate())
+        assert self.runs == 2
+
+    def test_failed_run_warns_only_if_its_writes_commit(self):
+        for decorate in self.job, self.payment:
+            assert not self.warnings(rolled_back(), decorate(lambda: (write(), 1 / 0)))
+            assert self.warnings(atomic(), decorate(lambda: (write(), 1 / 0))) == {"a function"}
+
+    def test_other_locks_warn(self):
+        def take_lock():
+            with redbolt.Lock(RESULTS, "inner"):
+                pass
+
+        assert self.warnings(atomic(), redbolt.locked(RESULTS, "skip", busy="skip")(write)) == {"a lock is "}
+        for decorate in self.job, self.payment:
+            assert self.warnings(atomic(), decorate(take_lock)) == {"a lock is "}
+
+    def test_manual_transaction_warns(self):
+        transaction.set_autocommit(False)
+        self.addCleanup(transaction.set_autocommit, True)
+        self.addCleanup(transaction.rollback)
+        for decorate in self.job, self.payment:
+            assert self.warnings(atomic(), decorate(int)) == {"a lock is "}
 
 
 @unittest.skipUnless(JOB_LOCKS == RESULTS, "these cases change the lock's key")

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from redbolt import admin
 from redbolt._idempotent.placeholders import placeholder_for, rolled_back_record_for, state_of
 from redbolt._jobs.django_writes import _READ
 from tests.support import forked, zookeeper
@@ -30,6 +31,33 @@ def check_cases(results, database, job_locks=None, cases=CASES, with_gevent=Fals
 @pytest.mark.heavy
 def test_on_sqlite(forced_engine, valkey, tmp_path):
     check_cases(valkey.url, f"sqlite3:///{tmp_path}/shop")
+
+
+# The server answers again only once the process is exiting, so a commit that waited for it would lose.
+EXIT_DURING_AN_OUTAGE = """
+import atexit, sys
+from tests.jobs.django_cases import RESULTS, atomic, raw, redbolt, setUpModule, write
+
+setUpModule()
+options = {"every": "1d"} if sys.argv[1] == "once" else {}
+function = getattr(redbolt, sys.argv[1])(RESULTS, "report", node_timeout=0.5, **options)(write)
+with atomic():
+    function()
+    raw(RESULTS, "CLIENT", "PAUSE", 60_000, "WRITE")
+atexit.register(raw, RESULTS, "CLIENT", "UNPAUSE")
+"""
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("decorator", ["once", "idempotent"])
+def test_exit_waits_for_the_record_but_the_commit_does_not(valkey, tmp_path, decorator):
+    variables = {"RESULTS": valkey.url, "JOB_LOCKS": valkey.url, "DATABASE": f"sqlite3:///{tmp_path}/shop"}
+    command = [sys.executable, "-c", EXIT_DURING_AN_OUTAGE, decorator]
+    done = subprocess.run(command, env=os.environ | variables, capture_output=True, timeout=100, check=True)
+    assert b"not recorded" not in done.stderr
+
+    [held] = admin.who(valkey.url, "report")
+    assert held.next_run if decorator == "once" else held.result["state"] == "stored"
 
 
 @pytest.mark.slow

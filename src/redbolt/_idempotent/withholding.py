@@ -7,13 +7,10 @@ does not undo its other effects, such as a charge. Until then, other callers wai
 
 from __future__ import annotations
 
-import logging
 import time
-from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from redbolt._base.background import ForegroundThread
 from redbolt._base.clock import now_ns
 from redbolt._engine.drivers import Operation, Sender, Sleep
 from redbolt._idempotent.ages import set_record
@@ -21,9 +18,9 @@ from redbolt._idempotent.placeholders import placeholder_for, rolled_back_record
 from redbolt._idempotent.reads import record_from_votes, request_record
 from redbolt._idempotent.records import record_key
 from redbolt._jobs.django_writes import waiting_listeners
+from redbolt._jobs.outcome_threads import record_outcome
 from redbolt._redis.quorum import REFUSED
-from redbolt._redis.timeouts import max_timeout_ns
-from redbolt.errors import LockError, quoted
+from redbolt.errors import quoted
 
 if TYPE_CHECKING:
     from redbolt._lock.asyncio import AsyncLock
@@ -31,13 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ["WithheldResult", "wait_if_withheld"]
 
-_log = logging.getLogger("redbolt")
-
 _MIN_POLL_NS: Final = 5_000_000
 _MAX_POLL_NS: Final = 100_000_000
-
-_last_awaited: ContextVar[ForegroundThread | None] = ContextVar("redbolt_last_awaited", default=None)
-"""The thread of the last replacement for which this caller has waited."""
 
 
 class WithheldResult:
@@ -50,36 +42,18 @@ class WithheldResult:
         self._keep = keep
 
     def __call__(self, is_committed: bool, /) -> None:
-        """Replace the placeholder. A thread does that, so that it can outlast an outage for which the
-        caller's request should not wait.
-        """
         record = self.record if is_committed else rolled_back_record_for(self.record)
-        thread = ForegroundThread(partial(self._replace_placeholder, record), "redbolt-result")
-        thread.start()
-
-        # A transaction with many results waits for an outage only once.
-        previous = _last_awaited.get()
-        if previous is not None and previous.is_alive():
-            return
-        _last_awaited.set(thread)
-        thread.join(max_timeout_ns(self.lock._lock_profile.options.node_timeout_ns) / 1e9)
+        record_outcome(self.lock, partial(self._replace_placeholder, record))
 
     def _replace_placeholder(self, record: bytes) -> None:
         """Keep trying for one lease length, which is as long as other callers wait."""
         lock = self.lock
         key = record_key(lock._server_key)
         timeout = lock._lease_terms.lease_ms / 1000
-        try:
-            with lock.transaction(key, decode=False, blocking=True, blocking_timeout=timeout) as tx:
-                if tx[key] == self.placeholder:  # otherwise the result was forgotten meanwhile
-                    set_record(tx, lock._server_key, record, self._keep)
-                    tx._retry_until_ns = tx._locks.lease.valid_until_ns
-        except LockError as error:
-            _log.warning(
-                "the result of %s may stay withheld, although its Django transaction has ended: %s",
-                quoted(lock._server_key),
-                error,
-            )
+        with lock.transaction(key, decode=False, blocking=True, blocking_timeout=timeout) as tx:
+            if tx[key] == self.placeholder:  # otherwise the result was forgotten meanwhile
+                set_record(tx, lock._server_key, record, self._keep)
+                tx._retry_until_ns = tx._locks.lease.valid_until_ns
 
 
 def wait_if_withheld(lock: SyncLock | AsyncLock, engine: Sender, record: bytes) -> Operation[bytes | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import ClassVar, Final
 
 from redbolt._base.clock import now_ns
@@ -84,6 +85,10 @@ class OnceLock(SessionLock):
 
     def _note_success(self) -> None:
         self._succeeded = True
+
+    def _release_callback(self) -> Callable[[], object]:
+        claim = self._own_claim()
+        return lambda: self._run_calls(self._release_calls(claim))
 
     def _release_grant(self, grant: SessionGrant) -> BlockingSteps:
         """Release the lock, and store the record of this run."""

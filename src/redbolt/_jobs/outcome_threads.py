@@ -1,0 +1,57 @@
+"""Records the outcome of a database transaction, without making its request wait for a server's outage."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any, Final
+
+from redbolt._base.background import ForegroundThread
+from redbolt._lock.base import LockBase
+from redbolt._redis.timeouts import max_timeout_ns
+from redbolt.errors import LockError, quoted
+
+__all__ = ["record_outcome"]
+
+_log = logging.getLogger("redbolt")
+
+_SESSION_WAIT: Final = 3.0  # seconds; locks on SQL and ZooKeeper have no node timeout
+
+_last_awaited: ContextVar[ForegroundThread | None] = ContextVar("redbolt_last_awaited", default=None)
+"""The last thread for which this caller has waited."""
+
+
+def record_outcome(lock: Any, write: Callable[[], object]) -> None:
+    """Call ``write`` in a thread, and log its error. ``write`` itself retries while the servers are down.
+
+    The caller waits for at most the lock's node timeout. The exit of the process waits until ``write`` ends.
+    """
+
+    def write_and_log() -> None:
+        try:
+            write()
+        except LockError as error:
+            _log.warning(
+                "the end of a Django transaction was not recorded for %s: %s", quoted(lock._server_key), error
+            )
+        finally:
+            atexit.unregister(thread.join)
+
+    thread = ForegroundThread(write_and_log, "redbolt-outcome")
+    # The latest handler runs first, so this one precedes those that close redbolt's connections.
+    atexit.register(thread.join)
+    thread.start()
+
+    # A transaction with many outcomes waits for an outage only once.
+    previous = _last_awaited.get()
+    if previous is None or not previous.is_alive():
+        _last_awaited.set(thread)
+        thread.join(_node_timeout(lock))
+
+
+def _node_timeout(lock: Any) -> float:
+    if isinstance(lock, LockBase):
+        return max_timeout_ns(lock._lock_profile.options.node_timeout_ns) / 1e9
+    return _SESSION_WAIT
