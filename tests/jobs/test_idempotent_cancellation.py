@@ -342,6 +342,59 @@ async def test_own_cancellations_work_while_the_caller_is_cancelled(idempotent, 
     assert await pay() == 0
 
 
+def lock_that_cancels_its_task(valkey, engine_kind, is_coroutine):
+    """Return a lock whose ``on_lost`` cancels the current task."""
+    task = asyncio.current_task()
+
+    async def cancel_later(lease, reason):
+        task.cancel()
+
+    on_lost = cancel_later if is_coroutine else lambda lease, reason: task.cancel()
+    return redbolt.asyncio.Lock(
+        valkey.url, "account", engine=engine_kind, thread_local=False, on_lost=on_lost
+    )
+
+
+async def lose(lock, valkey):
+    raw(valkey, "DEL", "account")
+    await asyncio.create_task(lock.owned(), context=Context())  # outside the function, like a renewal
+
+
+@pytest.mark.parametrize("is_coroutine", [False, True])
+@on_loop
+async def test_loss_of_its_own_lock_cancels_the_function(idempotent, valkey, engine_kind, is_coroutine):
+    @idempotent
+    async def pay():
+        lock = lock_that_cancels_its_task(valkey, engine_kind, is_coroutine)
+        await lock.acquire()
+        with pytest.raises(asyncio.CancelledError):
+            await lose(lock, valkey)
+            await asyncio.wait_for(hang(), 5)
+        asyncio.current_task().uncancel()
+        return "stopped"
+
+    assert await pay() == "stopped"
+
+
+@on_loop
+async def test_loss_of_the_callers_lock_waits_for_the_function(idempotent, valkey, engine_kind):
+    lock = lock_that_cancels_its_task(valkey, engine_kind, is_coroutine=False)
+
+    @idempotent
+    async def pay():
+        await lose(lock, valkey)
+        await lock.lost.wait()
+        await run_loop_iterations(5)
+        return "paid"
+
+    await lock.acquire()
+    with pytest.raises(asyncio.CancelledError):
+        await pay()
+        await hang()
+    asyncio.current_task().uncancel()
+    assert await pay() == "paid"
+
+
 @on_loop
 async def test_timeout_of_an_outer_function_waits_for_the_inner_one(idempotent, provider, loop_kind):
     inner = idempotent(provider.charge)
