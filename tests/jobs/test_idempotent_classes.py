@@ -89,6 +89,19 @@ def test_class_is_not_replaced_by_a_namesake_that_the_function_names(decorator, 
     assert decorator()(pay)() == decorator()(pay)() == gateway.Item(1)
 
 
+@pytest.mark.parametrize(("script", "expected"), [("shop.py", "shop"), ("other.py", "__main__")])
+def test_script_that_is_also_imported_gets_its_own_class(decorator, store, monkeypatch, script, expected):
+    source = "import enum\nState = enum.Enum('State', ['PAID'])\ndef pay(): return State.PAID"
+    for name, path in ("__main__", f"./{script}"), ("shop", "shop.py"):
+        module = ModuleType(name)
+        module.__file__ = path
+        monkeypatch.setitem(sys.modules, name, module)
+        exec(source, vars(module))
+
+    store("__main__:State", 1)
+    assert decorator()(sys.modules["shop"].pay)() is sys.modules[expected].State.PAID
+
+
 def test_moved_class_is_restored_until_its_former_module_is_imported(decorator, store, request):
     store("gateway:Item", cents=1)
     pay = decorator()(lambda: [Item(cents) for cents in (2,)])

@@ -7,6 +7,7 @@ class.
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 import types
 from annotationlib import Format, get_annotations
@@ -56,12 +57,21 @@ class ResultClasses:
             return _module_attribute(module, qualname) or self._substitutes[name]
 
         referenced = _classes_of(self._function)
-        if cls := referenced.get(name) or _module_attribute(module, qualname) or _only_class_named(name):
+        if cls := referenced.get(name) or self._attribute(module, qualname) or _only_class_named(name):
             self._known[name] = cls
             return cls
 
         self._substitutes[name] = self._substitute_for(name, referenced)
         return self._substitutes[name]
+
+    def _attribute(self, module: str, qualname: str) -> type | None:
+        """Return a module's class. A script that is also imported has each class twice, as after
+        ``uvicorn.run("app:app")``. The function's callers compare with the one in the function's module.
+        """
+        own_module = getattr(self._function, "__module__", module)
+        if own_module != module and _is_same_file(own_module, module):
+            return _module_attribute(own_module, qualname) or _module_attribute(module, qualname)
+        return _module_attribute(module, qualname)
 
     def _substitute_for(self, name: str, referenced: dict[str, type]) -> type:
         qualname = name.partition(":")[2]
@@ -84,6 +94,14 @@ def _is_restorable(cls: type) -> bool:
         return True
     is_pydantic = any(base.__module__.startswith(("pydantic.", "pydantic_core.")) for base in cls.__mro__)
     return is_pydantic and (is_model(cls) or unwrapper_for(cls) is not None)
+
+
+def _is_same_file(module: str, other_module: str) -> bool:
+    """Return whether two imported modules were loaded from one file."""
+    paths = [
+        inspect.getattr_static(sys.modules.get(name), "__file__", None) for name in (module, other_module)
+    ]
+    return all(paths) and os.path.realpath(paths[0]) == os.path.realpath(paths[1])
 
 
 def _module_attribute(module: str, qualname: str) -> type | None:
