@@ -154,6 +154,27 @@ class Results(Calls, unittest.TestCase):
             assert self.state() == "stored"
         assert (self.state(), connection.execute_wrappers) == ("stored", [])
 
+    def test_function_that_gets_a_withheld_result_shares_its_outcome(self):
+        for block, state in (atomic(), "stored"), (rolled_back(), "unknown"):
+            self.name += "x"
+            pay = self.payment()
+            self.name += "x"
+            with block:
+                pay()
+                self.payment(pay)()
+                assert self.state() == "withheld"
+            assert self.state() == state
+
+    def test_function_that_gets_a_stored_result_is_stored_at_once(self):
+        read = self.payment(int)
+        with rolled_back():
+            read()
+            self.name += "x"
+            self.payment()()
+            self.name += "x"
+            self.payment(read)()
+        assert self.state() == "stored"
+
     def test_transaction_inside_the_function_may_be_retried(self):
         @atomic
         def fail_once():
@@ -279,6 +300,14 @@ class Jobs(Calls, unittest.TestCase):
         with rolled_back():
             job()
         assert job() is None
+
+    def test_run_that_gets_a_withheld_result_does_not_count_after_a_rollback(self):
+        pay = self.payment()
+        self.name += "x"
+        with rolled_back():
+            pay()
+            self.job(pay)()
+        assert self.job(int)() == 3
 
     def test_failed_run_releases_at_once(self):
         with atomic():

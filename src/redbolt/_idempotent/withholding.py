@@ -17,7 +17,7 @@ from redbolt._idempotent.ages import set_record
 from redbolt._idempotent.placeholders import placeholder_for, rolled_back_record_for, withheld_since_ns
 from redbolt._idempotent.reads import record_from_votes, request_record
 from redbolt._idempotent.records import record_key
-from redbolt._jobs.django_writes import waiting_listeners
+from redbolt._jobs.django_writes import depend_on, waiting_listeners
 from redbolt._jobs.outcome_threads import record_outcome
 from redbolt._redis.quorum import REFUSED
 from redbolt.errors import quoted
@@ -68,8 +68,9 @@ def wait_if_withheld(lock: SyncLock | AsyncLock, engine: Sender, record: bytes) 
     since_ns = withheld_since_ns(record)
     if since_ns is None:
         return record
-    if own_record := _withheld_by_caller(lock, record):
-        return own_record
+    if withheld := _withheld_by_caller(lock, record):
+        depend_on(withheld)  # a rollback must also void what an enclosing function makes of this result
+        return withheld.record
 
     began_ns = now_ns()
     age_ns = max(0, time.time_ns() - since_ns)  # the other host's clock may be ahead
@@ -94,13 +95,13 @@ def wait_if_withheld(lock: SyncLock | AsyncLock, engine: Sender, record: bytes) 
     return record
 
 
-def _withheld_by_caller(lock: SyncLock | AsyncLock, placeholder: bytes) -> bytes | None:
-    """Return the record behind a placeholder, if it waits for a transaction of the calling thread."""
+def _withheld_by_caller(lock: SyncLock | AsyncLock, placeholder: bytes) -> WithheldResult | None:
+    """Return the result behind a placeholder, if it waits for a transaction of the calling thread."""
     for listener in waiting_listeners():
         if (
             isinstance(listener, WithheldResult)
             and listener.placeholder == placeholder
             and listener.lock._server_key == lock._server_key
         ):
-            return listener.record
+            return listener
     return None
