@@ -102,12 +102,14 @@ def test_script_that_is_also_imported_gets_its_own_class(decorator, store, monke
     assert decorator()(sys.modules["shop"].pay)() is sys.modules[expected].State.PAID
 
 
-def test_moved_class_is_restored_until_its_former_module_is_imported(decorator, store, request):
-    store("gateway:Item", cents=1)
+def test_moved_class_is_restored_until_its_former_module_is_imported(decorator, store, request, engine_kind):
+    former = f"former_{engine_kind}"  # classes of earlier tests may still exist, with the module "gateway"
+    store(f"{former}:Item", cents=1)
     pay = decorator()(lambda: [Item(cents) for cents in (2,)])
     assert pay() == Item(1)
 
     gateway = request.getfixturevalue("gateway")
+    request.getfixturevalue("monkeypatch").setitem(sys.modules, former, gateway)
     assert pay() == gateway.Item(1)
 
 

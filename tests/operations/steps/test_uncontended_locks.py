@@ -19,6 +19,7 @@ import redbolt
 from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
+from tests.support.deployments import release_with_retry
 from tests.support.programs import finish, program
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
@@ -93,8 +94,10 @@ def test_release_with_a_lost_reply_can_be_retried(lock_type, valkey, name):
     with FaultProxy(valkey) as proxy:
         with pytest.raises(ReleaseUnconfirmed), getattr(redbolt, lock_type)(proxy.url, name) as lock:
             proxy.drop_reply(then="reset")
+            proxy.refuse()  # otherwise the release itself would try again, and succeed
         assert not lock.held
-        lock.release()
+        proxy.accept()
+        release_with_retry(lock)
         expect_no_keys(valkey, name)
 
 
