@@ -51,7 +51,7 @@ class Model:
         self.pick, self.holds = pick, []
         self.written = self.expiry = 0  # when a call last set the lease, and its end without renewal
         self.longest_lease = 0
-        self.expiry_at_adoption = 0  # an adopter's shorter lease does not lower the key's TTL
+        self.earlier_expiry = 0  # neither an adoption nor a nested acquire lowers the key's TTL
 
     @property
     def renewed_until(self):
@@ -75,6 +75,7 @@ class Model:
         is_local = bool(covering) and not options.confirm_reentry
         if is_local:
             until = self.pick(until, *(min(until, hold.renewed_until) for hold in covering))
+        self.earlier_expiry = max(self.earlier_expiry, self.expiry)
         self.holds.append(Hold(options, until, is_local))
         self._restart(now, is_local)
 
@@ -99,7 +100,7 @@ class Model:
 
     def adopt(self, now, options):
         self._note_renewals(now)
-        self.expiry_at_adoption = max(self.expiry_at_adoption, self.expiry)
+        self.earlier_expiry = max(self.earlier_expiry, self.expiry)
         self.longest_lease = max(self.longest_lease, options.lease)
         for hold in self.holds:
             hold.adopter = options

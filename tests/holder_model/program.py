@@ -365,8 +365,8 @@ class Program:
         view = self.view
         if not view.held:
             assert self.is_deleted or now() >= self.least.end, f"the lock is lost: {self.lost.reason}"
-            if not self.is_deleted:  # the key outlives a lease that an adopter's `max_hold` has cut short
-                key_expiry = max(self.most.expiry, self.most.expiry_at_adoption)
+            if not self.is_deleted:  # the key outlives a lease that an adoption or a re-entry has cut short
+                key_expiry = max(self.most.expiry, self.most.earlier_expiry)
                 self._jump(max(key_expiry - now(), 0) + self.most.notice)
             elif self.type.name == "MultiLock":  # its members are found lost one by one, in any order
                 self._wait_until(self.lost.is_set, "the first member reports the loss")
