@@ -19,7 +19,7 @@ from functools import partial
 import pytest
 
 from redbolt import LockNotOwned
-from redbolt._operations import ownership
+from redbolt._holders import permits as permit_choice
 
 from .clients import SLACK
 
@@ -62,7 +62,7 @@ def assert_all_released(caller, semaphore):
     assert caller.do(semaphore.available) == PERMITS
     with pytest.raises(LockNotOwned):
         caller.do(semaphore.release)
-    assert not ownership._reserved
+    assert not permit_choice._reserved
 
 
 def test_simultaneous_releases_free_different_permits(callers, semaphore, start_of_release):
@@ -163,7 +163,7 @@ def check_forked_child_releases_only_its_own_permits(semaphore):
             semaphore.release()
 
     def hold_mutex():
-        with ownership.permits_mutex():
+        with permit_choice.permits_mutex():
             is_taken.set()
             has_forked.wait(WAIT)
 

@@ -19,12 +19,11 @@ from redbolt._base.long_waits import DEADLOCK_WARNING_NS
 from redbolt._holders.callers import Caller
 from redbolt._holders.lease_protocol import AnyLease
 from redbolt._holders.units_of_work import all_transaction_leases, current_request
-from redbolt._waiting.lock_registry import all_leases
 from redbolt.errors import quoted
 
 __all__ = ["DeadlockCheck", "lease_sources", "multi_lock_began_ns"]
 
-lease_sources: Final[list[Callable[[], Iterable[AnyLease]]]] = [all_leases]
+lease_sources: Final[list[Callable[[], Iterable[AnyLease]]]] = []
 """One function per backend that lists this process's leases, without semaphore permits."""
 multi_lock_began_ns: Final = ContextVar("redbolt_multi_lock_began_ns", default=NEVER)
 """When the current ``MultiLock`` acquire began. It sorts its locks, so they cannot deadlock one another."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import tzinfo
 
 from redbolt._base.arguments import Seconds, milliseconds, seconds
-from redbolt._operations.once import Period, Schedule
+from redbolt._base.periods import Period, Schedule
 
 __all__ = ["schedule_of"]
 

@@ -7,7 +7,7 @@ import re
 from functools import lru_cache
 from typing import Any, Unpack
 
-from redbolt._base.arguments import Seconds, as_int, check_bool
+from redbolt._base.arguments import Seconds, check_bool, check_permits
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._engine import Votes
 from redbolt._engine.drivers import Operation, Sender
@@ -25,22 +25,13 @@ from redbolt.errors import quoted
 from redbolt.lease import Lease
 from redbolt.node import Node, NodeLike
 
-__all__ = ["PermitLock", "check_permits", "count_permits"]
+__all__ = ["PermitLock", "count_permits"]
 
-_PERMITS_LIMIT = 1 << 31
 _TOTAL_SCRIPT = b"return 'permits ' .. (redis.call('get', KEYS[1]) or 0) + redis.call('zcard', ARGV[1])"
 # Matches an id in a semaphore name. Names that differ only in their ids share one check of the server's
 # permit total, which avoids a query for each name.
 _ID_PATTERN = re.compile(rb"\d[0-9a-f-]*")
 _log = logging.getLogger("redbolt")
-
-
-def check_permits(permits: int) -> int:
-    """Validate and return a number of permits."""
-    permits = as_int(permits, "permits")
-    if not 1 <= permits < _PERMITS_LIMIT:
-        raise ValueError(f"permits must be from 1 to {_PERMITS_LIMIT - 1}, not {permits}")
-    return permits
 
 
 @lru_cache(maxsize=1024)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import ClassVar, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._operations.once import Period, Schedule
+from redbolt._base.periods import Period, Schedule
 from redbolt._sessions.backend import PendingAcquire, SessionGrant
 from redbolt._sessions.lock_algorithms import SessionLock
 from redbolt._sessions.workers import BlockingSteps

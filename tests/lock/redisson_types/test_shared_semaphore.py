@@ -10,7 +10,8 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._operations import leases, ownership, steps
+from redbolt._holders import permits as permit_choice
+from redbolt._operations import leases, steps
 from tests.support.clients import LONG_NODE_TIMEOUT, eventually
 from tests.support.shared_permits import (  # noqa: F401
     PERMITS,
@@ -58,7 +59,7 @@ def test_permit_acquired_during_another_call_is_remembered(actors, semaphore, mo
 
     def permits_mutex():
         is_done_or_blocked.set()
-        return ownership.permits_mutex()
+        return permit_choice.permits_mutex()
 
     vars(semaphore).update(_lock_steps=steps, _own_leases=Permits())
     slow, fast, is_done_or_blocked = actors.new(), actors.new(), threading.Event()
@@ -211,8 +212,10 @@ def test_block_keeps_its_own_permit_if_another_is_acquired_before_it_opens(engin
 def test_release_does_not_examine_every_permit(engine_kind, valkey, monkeypatch):
     semaphore = redbolt.Semaphore(valkey.url, "name", 20, thread_local=False, engine=engine_kind)
     assert all(semaphore.acquire() for _ in range(20))
-    examined, original = set(), ownership._awaits_release
-    monkeypatch.setattr(ownership, "_awaits_release", lambda permit: examined.add(permit) or original(permit))
+    examined, original = set(), permit_choice._awaits_release
+    monkeypatch.setattr(
+        permit_choice, "_awaits_release", lambda permit: examined.add(permit) or original(permit)
+    )
 
     semaphore.release()
     assert len(examined) <= 2
