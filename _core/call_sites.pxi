@@ -1,7 +1,7 @@
 # Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module
 # and line number.
 #
-# Counterparts: src/redbolt/_holders/labels.py.
+# Counterparts: src/redbolt/_locks/holders/labels.py.
 
 from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final
@@ -20,7 +20,7 @@ cdef enum:
 # A two-way set-associative cache. A `with` statement looks up its own call site and that in `__enter__`, which
 # must not evict each other.
 cdef list call_site_cache = [None] * (2 * CALL_SITE_CACHE_SETS)
-cdef object labels = None           # `redbolt._holders.labels`, imported on first use
+cdef object labels = None           # `redbolt._locks.holders.labels`, imported on first use
 
 
 @final
@@ -66,7 +66,7 @@ cdef CallSite call_site_of(frame):
         return call_site
     call_site = <CallSite>call_site_cache[slot + 1]
     if not is_call_site(call_site, code, instruction):
-        from redbolt._holders import blocks, labels
+        from redbolt._locks.holders import blocks, labels
 
         call_site = CallSite.__new__(CallSite)
         call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
@@ -81,7 +81,7 @@ cdef CallSite call_site_of(frame):
 cdef bytes call_site_label(source, bint is_thread):
     """Return the label that names the calling thread or task and its call site.
 
-    This is the Cython implementation of `redbolt._holders.labels.call_site_label`.
+    This is the Cython implementation of `redbolt._locks.holders.labels.call_site_label`.
     """
     frame = current_frame()
     cdef CallSite call_site = call_site_of(frame)

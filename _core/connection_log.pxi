@@ -1,8 +1,8 @@
-# Queues an event for each opened and each discarded connection; see `redbolt._engine.connection_log`.
+# Queues an event for each opened and each discarded connection; see `redbolt._redis.engine.connection_log`.
 #
-# Counterparts: src/redbolt/_pure/connection.py, src/redbolt/_pure/connection_opener.py.
+# Counterparts: src/redbolt/_redis/pure/connection.py, src/redbolt/_redis/pure/connection_opener.py.
 
-from redbolt._engine import connection_log as _connection_log
+from redbolt._redis.engine import connection_log as _connection_log
 
 cdef extern from * nogil:
     """
@@ -72,7 +72,7 @@ cdef void queue_connection_event(NodeState* node, const Connection* conn, const 
 
 
 cdef int pass_on_connection_events(EngineState* e, tuple nodes) except -1:
-    """Move the engine's events to `redbolt._engine.connection_log`. The caller holds no mutex."""
+    """Move the engine's events to `redbolt._redis.engine.connection_log`. The caller holds no mutex."""
     cdef Buffer events
     cdef ConnectionEvent* event
     cdef size_t at

@@ -1,8 +1,8 @@
 # Key tracker events. The connection set buffers them in arrival order until the loop adapter takes them.
 #
-# Counterparts: src/redbolt/_pure/connection_set.py, src/redbolt/_pure/node_state.py.
+# Counterparts: src/redbolt/_redis/pure/connection_set.py, src/redbolt/_redis/pure/node_state.py.
 
-from redbolt._engine import contract
+from redbolt._redis.engine import contract
 
 cdef enum:              # kinds of connection sets
     FOR_REQUESTS = 0

@@ -1,8 +1,8 @@
 # Key trackers: loop connections that only track keys. They speak RESP3, so that nodes can send notifications,
 # and carry no writes.
 #
-# Counterparts: src/redbolt/_pure/connection.py, src/redbolt/_pure/engine.py,
-# src/redbolt/_pure/loop_connections.py, src/redbolt/_pure/request.py.
+# Counterparts: src/redbolt/_redis/pure/connection.py, src/redbolt/_redis/pure/engine.py,
+# src/redbolt/_redis/pure/loop_connections.py, src/redbolt/_redis/pure/request.py.
 
 # If the timers are overdue by more than this, assume that nobody was reading the connections.
 cdef int64_t MAX_UNPOLLED_NS = 1_000_000_000

@@ -1,9 +1,9 @@
-# The Cython implementation of `redbolt._redis.packing.pack_arguments`. It speeds up the "transaction" and
+# The Cython implementation of `_redis.protocol.packing.pack_arguments`. It speeds up the "transaction" and
 # "hot transaction" rows of the instruction-count benchmark.
 #
-# Counterparts: src/redbolt/_redis/packing.py.
+# Counterparts: src/redbolt/_redis/protocol/packing.py.
 
-from redbolt._redis import packing as _packing
+from redbolt._redis.protocol import packing as _packing
 
 cdef enum:
     COUNT_SIZE = 4      # size of the argument count, in bytes

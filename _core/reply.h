@@ -2,7 +2,7 @@
  * message, its kind and its key or channel. Locks need nothing more, and deeply nested replies from a hostile
  * server then use no memory or stack.
  *
- * Counterparts: src/redbolt/_pure/resp.py. */
+ * Counterparts: src/redbolt/_redis/pure/resp.py. */
 #ifndef REDBOLT_REPLY_H
 #define REDBOLT_REPLY_H
 
@@ -13,7 +13,7 @@
 #include "portable.h"
 
 #define RB_MAX_TEXT 65600 /* a little more than the longest key or token */
-#define RB_MAX_KEY 65536  /* redbolt._engine.MAX_KEY */
+#define RB_MAX_KEY 65536  /* redbolt._redis.engine.MAX_KEY */
 
 typedef struct {
     int type;
@@ -30,7 +30,7 @@ typedef struct {
 
 /* Kinds of push messages. */
 enum { RB_OTHER, RB_INVALIDATE, RB_MESSAGE, RB_SUBSCRIBED, RB_NOTIFICATION /* a queue notification, with text */ };
-/* Equals `redbolt._engine.contract.NOTIFICATION_CHANNEL_PREFIX`. */
+/* Equals `redbolt._redis.engine.contract.NOTIFICATION_CHANNEL_PREFIX`. */
 #define RB_NOTIFICATION_CHANNEL_PREFIX "redbolt_mailbox:"
 
 static void *const rb_continue = (void *)1; /* any value but NULL tells the reader to continue */

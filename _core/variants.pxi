@@ -1,7 +1,7 @@
-# Chooses which variant of a command to send; see rule 19 of `redbolt._engine.contract`. Callers hold the
+# Chooses which variant of a command to send; see rule 19 of `_redis.engine.contract`. Callers hold the
 # connection's mutex.
 #
-# Counterparts: src/redbolt/_pure/connection.py, src/redbolt/_pure/request.py.
+# Counterparts: src/redbolt/_redis/pure/connection.py, src/redbolt/_redis/pure/request.py.
 
 cdef bytes _probe_token = contract.PROBE_TOKEN
 cdef const char* PROBE_TOKEN = _probe_token

@@ -1,6 +1,6 @@
 # Wake events: a queued thread sleeps on its event until its predecessor wakes it.
 #
-# Counterparts: src/redbolt/_pure/wake_event.py.
+# Counterparts: src/redbolt/_redis/pure/wake_event.py.
 
 import threading
 

@@ -22,9 +22,9 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base import clock as _clock
-from redbolt._engine import Engine, choose, drivers, engine_for
-from redbolt._local import server_program
-from redbolt._waiting import wait_loop
+from redbolt._locks.redis.waiting import wait_loop
+from redbolt._redis.engine import Engine, choose, drivers, engine_for
+from redbolt._tools.local import server_program
 from redbolt.local import LocalNode, LocalNodes, find_server, server_version
 from tests.support.actors import APIS, Actors
 from tests.support.clients import (
@@ -343,7 +343,7 @@ def untimed_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     """Remove the time limit of a turn, so that only the hand-off count ends it, however slow the
     machine is.
     """
-    monkeypatch.setattr("redbolt._waiting.queue.turn_limit_ns", lambda *_: 1 << 62)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.queue.turn_limit_ns", lambda *_: 1 << 62)
 
 
 @pytest.fixture

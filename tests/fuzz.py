@@ -20,10 +20,10 @@ from collections import Counter
 from pathlib import Path
 
 import redbolt
-from redbolt._engine import Settings, engine_for
-from redbolt._redis.commands import ACQUIRE, EXTEND, HAND_OFF, IS_OWNER, RELEASE, TTL, TYPE, Command
-from redbolt._redis.quorum import OPEN
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import Settings, engine_for
+from redbolt._redis.protocol.commands import ACQUIRE, EXTEND, HAND_OFF, IS_OWNER, RELEASE, TTL, TYPE, Command
+from redbolt._redis.protocol.quorum import OPEN
 from tests.support.clients import SLACK
 from tests.support.resp import parse_command
 

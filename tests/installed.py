@@ -16,7 +16,7 @@ from pathlib import Path
 
 import redbolt
 from redbolt._base.interpreter import can_detect_finished_generators
-from redbolt._engine.choice import load
+from redbolt._redis.engine.choice import load
 
 ENGINES = ("native", "pure")
 TESTS = [

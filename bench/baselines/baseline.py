@@ -18,7 +18,7 @@ from time import perf_counter_ns
 import redis
 
 from bench.harness.runner import LEASE_MS, Slice
-from redbolt._redis.commands import (
+from redbolt._redis.protocol.commands import (
     ACQUIRE,
     DELETE_RECEIPT,
     REENTRANT_ACQUIRE,
@@ -26,7 +26,7 @@ from redbolt._redis.commands import (
     RELEASE,
     Part,
 )
-from redbolt._redis.commands import Command as RedisCommand
+from redbolt._redis.protocol.commands import Command as RedisCommand
 
 __all__ = [
     "TOKEN",

@@ -23,7 +23,7 @@ from bench.baselines.baseline import (
 )
 from bench.baselines.handoff_board import CELL_COUNT, Board
 from bench.harness.lock_adapters import LEASE
-from redbolt._redis.commands import ACQUIRE, RELEASE
+from redbolt._redis.protocol.commands import ACQUIRE, RELEASE
 
 __all__ = ["NOTIFICATION_METHODS", "SOURCE", "Baseline"]
 

@@ -19,7 +19,7 @@ from bench.instructions.callgrind import Batch
 from bench.instructions.contenders import ROOT, running_contenders
 from bench.instructions.rows import ROWS, Fixture, Row
 from redbolt._base.clock import NEVER
-from redbolt._pure import engine as pure
+from redbolt._redis.pure import engine as pure
 from redbolt.local import LocalNodes
 
 SERVERS = 5

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 import redbolt
-from redbolt._engine import choose
+from redbolt._redis.engine import choose
 from redbolt.local import LocalNodes
 
 ENGINES = ("native", "pure")

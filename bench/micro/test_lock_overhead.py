@@ -8,7 +8,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._redis.quorum import GRANTED, validity_end_ns
+from redbolt._redis.protocol.quorum import GRANTED, validity_end_ns
 
 NODE = redbolt.Node.from_url("redis://127.0.0.1:1")
 TOKEN = b"0" * 32

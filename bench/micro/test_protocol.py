@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 import redbolt
-from redbolt._engine import engine_for
-from redbolt._pure.resp import PREPARED, NodeResult, Reader, decode, pack_command
-from redbolt._redis import quorum as quorum_rules
-from redbolt._redis.commands import ACQUIRE, EXISTS, IS_OWNER, RELEASE, Command
-from redbolt._redis.quorum import FAULT, GRANTED, NO, REFUSED, UNDECIDED, WAITING, YES
+from redbolt._redis.engine import engine_for
+from redbolt._redis.protocol import quorum as quorum_rules
+from redbolt._redis.protocol.commands import ACQUIRE, EXISTS, IS_OWNER, RELEASE, Command
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, REFUSED, UNDECIDED, WAITING, YES
+from redbolt._redis.pure.resp import PREPARED, NodeResult, Reader, decode, pack_command
 from tests.support.resp import NIL, OK, error, reply
 from tests.support.scripted_node import ScriptedNode
 from tests.support.steps import handshake

@@ -18,6 +18,7 @@ from redis.connection import AbstractConnection, SSLConnection
 from redbolt.errors import NodesUnavailable
 
 __all__ = [
+    "current_module",
     "dialer_state",
     "register_old_names",
     "session_lock_state",
@@ -28,21 +29,81 @@ __all__ = [
 # ---- modules and names ----
 
 _MOVED_MODULES: Final = {
-    "redbolt._lock.holder_info": "redbolt._holders.labels",
-    "redbolt._redis.client_errors": "redbolt._clients.valkey_errors",
-    "redbolt._redis.client_keys": "redbolt._clients.key_names",
-    "redbolt._redis.cluster": "redbolt._clients.cluster",
-    "redbolt._redis.dialer": "redbolt._clients.dialer",
-    "redbolt._redis.glide": "redbolt._clients.glide",
-    "redbolt._redis.sentinel": "redbolt._clients.sentinel",
-    "redbolt._redis.tls_settings": "redbolt._clients.tls_settings",
+    "redbolt._admin.held": "redbolt._tools.admin.held",
+    "redbolt._clients.cluster": "redbolt._redis.clients.cluster",
+    "redbolt._clients.dialer": "redbolt._redis.clients.dialer",
+    "redbolt._clients.fakes": "redbolt._redis.clients.fakes",
+    "redbolt._clients.glide": "redbolt._redis.clients.glide",
+    "redbolt._clients.key_names": "redbolt._redis.clients.key_names",
+    "redbolt._clients.pinned": "redbolt._redis.clients.pinned",
+    "redbolt._clients.providers": "redbolt._redis.clients.providers",
+    "redbolt._clients.sentinel": "redbolt._redis.clients.sentinel",
+    "redbolt._clients.tls_settings": "redbolt._redis.clients.tls_settings",
+    "redbolt._clients.valkey_errors": "redbolt._redis.clients.valkey_errors",
+    "redbolt._clients.verify_flags": "redbolt._redis.clients.verify_flags",
+    "redbolt._engine.choice": "redbolt._redis.engine.choice",
+    "redbolt._engine.event_loop": "redbolt._redis.engine.event_loop",
+    "redbolt._engine.registry": "redbolt._redis.engine.registry",
+    "redbolt._holders.labels": "redbolt._locks.holders.labels",
+    "redbolt._holders.tasks": "redbolt._locks.holders.tasks",
+    "redbolt._local.cluster": "redbolt._tools.local.cluster",
+    "redbolt._local.isolation": "redbolt._tools.local.isolation",
+    "redbolt._local.node": "redbolt._tools.local.node",
+    "redbolt._local.nodes": "redbolt._tools.local.nodes",
+    "redbolt._local.sentinels": "redbolt._tools.local.sentinels",
+    "redbolt._local.server_program": "redbolt._tools.local.server_program",
+    "redbolt._lock.attributes": "redbolt._locks.redis.base.attributes",
+    "redbolt._lock.holder_info": "redbolt._locks.holders.labels",
+    "redbolt._lock.redlock": "redbolt._locks.redis.base.redlock",
+    "redbolt._profile.options": "redbolt._locks.redis.profile.options",
+    "redbolt._redis.client_errors": "redbolt._redis.clients.valkey_errors",
+    "redbolt._redis.client_keys": "redbolt._redis.clients.key_names",
+    "redbolt._redis.cluster": "redbolt._redis.clients.cluster",
+    "redbolt._redis.dialer": "redbolt._redis.clients.dialer",
+    "redbolt._redis.glide": "redbolt._redis.clients.glide",
+    "redbolt._redis.sentinel": "redbolt._redis.clients.sentinel",
+    "redbolt._redis.tls_settings": "redbolt._redis.clients.tls_settings",
+    "redbolt._sessions.tasks": "redbolt._locks.sessions.tasks",
+    "redbolt._sessions.threads": "redbolt._locks.sessions.threads",
+    "redbolt._sql.address": "redbolt._locks.sql.address",
+    "redbolt._transaction.keys": "redbolt._locks.redis.transaction.keys",
+    "redbolt._transaction.transaction": "redbolt._locks.redis.transaction.transaction",
+    "redbolt._waiting.queue": "redbolt._locks.redis.waiting.queue",
+    "redbolt._zookeeper.recipe": "redbolt._locks.zookeeper.recipe",
+    "redbolt._zookeeper.session": "redbolt._locks.zookeeper.session",
+    "redbolt.asyncio.idempotency": "redbolt._services.idempotent.idempotency_async",
+    "redbolt.asyncio.latch": "redbolt._locks.redis.types.latch_async",
+    "redbolt.asyncio.lock": "redbolt._locks.redis.types.lock_async",
+    "redbolt.asyncio.locker": "redbolt._locks.redis.types.locker_async",
+    "redbolt.asyncio.multi": "redbolt._locks.redis.types.multi_async",
+    "redbolt.asyncio.plain_semaphore": "redbolt._locks.redis.types.plain_semaphore_async",
+    "redbolt.asyncio.rate_limiter": "redbolt._services.limiter.rate_limiter_async",
+    "redbolt.asyncio.read_write": "redbolt._locks.redis.types.read_write_async",
+    "redbolt.asyncio.reentrant": "redbolt._locks.redis.types.reentrant_async",
+    "redbolt.asyncio.semaphore": "redbolt._locks.redis.types.semaphore_async",
+    "redbolt.asyncio.stock": "redbolt._services.stock.stock_async",
+    "redbolt.decorator": "redbolt._services.jobs.locked",
+    "redbolt.idempotency": "redbolt._services.idempotent.idempotency",
+    "redbolt.jobs": "redbolt._services.jobs.once",
+    "redbolt.latch": "redbolt._locks.redis.types.latch",
+    "redbolt.lock": "redbolt._locks.redis.types.lock",
+    "redbolt.locker": "redbolt._locks.redis.types.locker",
+    "redbolt.multi": "redbolt._locks.redis.types.multi",
+    "redbolt.node": "redbolt._redis.clients.node",
+    "redbolt.plain_semaphore": "redbolt._locks.redis.types.plain_semaphore",
+    "redbolt.rate_limiter": "redbolt._services.limiter.rate_limiter",
+    "redbolt.read_write": "redbolt._locks.redis.types.read_write",
+    "redbolt.reentrant": "redbolt._locks.redis.types.reentrant",
+    "redbolt.retry": "redbolt._base.retry",
+    "redbolt.semaphore": "redbolt._locks.redis.types.semaphore",
+    "redbolt.stock": "redbolt._services.stock.stock",
 }
 """Each module path that pickles contain and that no longer exists, with the module that now has its names."""
 
 _REMOVED_NAMES: Final = (
     ("redbolt.errors", "_ServerFull", NodesUnavailable),  # 0.3.0 to 0.12.1
-    ("redbolt._clients.valkey_errors", "_speaking", lambda kind: kind),  # in locks on valkey-py clients
-    ("redbolt._clients.verify_flags", "FlagsConnection", SSLConnection),  # with redis-py before 7
+    ("redbolt._redis.clients.valkey_errors", "_speaking", lambda kind: kind),  # in locks on valkey-py clients
+    ("redbolt._redis.clients.verify_flags", "FlagsConnection", SSLConnection),  # with redis-py before 7
 )
 """A module that ``import redbolt`` loads anyway, a name that pickles expect in it, and what replaces it."""
 
@@ -63,6 +124,11 @@ class _MovedModuleImporter:
         if successor := _MOVED_MODULES.get(module.__name__):
             names = vars(import_module(successor)).copy()
             vars(module).update({name: value for name, value in names.items() if not name.startswith("__")})
+
+
+def current_module(name: str) -> str:
+    """Return today's name of a module that stored data names."""
+    return _MOVED_MODULES.get(name, name)
 
 
 def register_old_names() -> None:

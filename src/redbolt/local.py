@@ -24,12 +24,12 @@ The end of the ``with`` block removes all processes, sockets and files, even aft
 small supervisor process owns the servers, and removes them even if this process is killed.
 """
 
-from redbolt._local.cluster import LocalCluster
-from redbolt._local.isolation import isolated_locks
-from redbolt._local.node import LocalNode
-from redbolt._local.nodes import LocalNodes
-from redbolt._local.sentinels import LocalSentinels
-from redbolt._local.server_program import find_server, server_version
+from redbolt._tools.local.cluster import LocalCluster
+from redbolt._tools.local.isolation import isolated_locks
+from redbolt._tools.local.node import LocalNode
+from redbolt._tools.local.nodes import LocalNodes
+from redbolt._tools.local.sentinels import LocalSentinels
+from redbolt._tools.local.server_program import find_server, server_version
 
 __all__ = [
     "LocalCluster",

@@ -16,7 +16,7 @@ from typing import Any
 import redbolt
 from redbolt._base.events import Span, WaitChange
 from redbolt._base.extras import missing_extra
-from redbolt._spans import attributes_of
+from redbolt._tools.spans import attributes_of
 from redbolt.monitoring import (
     BOUNDS,
     OUTCOMES,

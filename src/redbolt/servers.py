@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Unpack, cast
 
-from redbolt import _servers
-from redbolt._backends import Sessions, backend_of
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
-from redbolt._clients.client_types import SessionClient
-from redbolt._clients.urls import as_server_list
-from redbolt._connect_decorators import leader_method
-from redbolt._connect_options import checked_defaults
-from redbolt._profile.keywords import ConnectKeywords
-from redbolt.election import leader
-from redbolt.latch import CountDownLatch
-from redbolt.lock import Lock, RedLock
-from redbolt.multi import MultiLock
-from redbolt.node import NodeLike
-from redbolt.plain_semaphore import PlainSemaphore
-from redbolt.rate_limiter import RateLimiter
-from redbolt.read_write import ReadWriteLock
-from redbolt.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
-from redbolt.semaphore import Semaphore
-from redbolt.stock import Stock
+from redbolt._locks.backends import Sessions, backend_of
+from redbolt._locks.keywords import ConnectKeywords
+from redbolt._locks.redis.types.latch import CountDownLatch
+from redbolt._locks.redis.types.lock import Lock, RedLock
+from redbolt._locks.redis.types.multi import MultiLock
+from redbolt._locks.redis.types.plain_semaphore import PlainSemaphore
+from redbolt._locks.redis.types.read_write import ReadWriteLock
+from redbolt._locks.redis.types.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
+from redbolt._locks.redis.types.semaphore import Semaphore
+from redbolt._redis.clients.client_types import SessionClient
+from redbolt._redis.clients.node import NodeLike
+from redbolt._redis.clients.urls import as_server_list
+from redbolt._services.connect import base as _servers
+from redbolt._services.connect.decorators import leader_method
+from redbolt._services.connect.options import checked_defaults
+from redbolt._services.jobs.election import leader
+from redbolt._services.limiter.rate_limiter import RateLimiter
+from redbolt._services.stock.stock import Stock
 
 __all__ = ["Servers", "connect"]
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 import redbolt.asyncio
-from redbolt._holders import generators, periodic_checks
+from redbolt._locks.holders import generators, periodic_checks
 from tests.asyncio.test_generator_holders import in_loop, until
 from tests.asyncio.test_generator_reentry import with_acquire, with_exit_stack
 from tests.support.clients import raw

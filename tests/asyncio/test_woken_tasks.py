@@ -7,8 +7,8 @@ import threading
 import pytest
 
 import redbolt.asyncio
-from redbolt._engine import engine_for
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.engine import engine_for
+from redbolt._redis.protocol.quorum import GRANTED
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import LoopClient, eventually_async
 from tests.support.resp import OK

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from redbolt._local.node import free_port
+from redbolt._tools.local.node import free_port
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 from tests.support.clients import eventually, raw
 from tests.support.command_line import invoke

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import redbolt
 from redbolt import admin
 from redbolt._cli.commands import cli
-from redbolt._idempotent.placeholders import placeholder_for, rolled_back_record_for
+from redbolt._services.idempotent.placeholders import placeholder_for, rolled_back_record_for
 from tests.support import old_release
 from tests.support.clients import LONG_NODE_TIMEOUT, raw
 from tests.support.command_line import invoke
@@ -182,7 +182,7 @@ def test_reset_keeps_the_result_while_its_lock_is_held(valkey, monkeypatch):
     with redbolt.Lock(valkey.url, "pay:17"):
         token = raw(valkey, "GET", "pay:17")
     raw(valkey, "SET", "pay:17", token, "EX", 600)
-    monkeypatch.setattr("redbolt._admin.results._LOCK_WAIT", 0.01)
+    monkeypatch.setattr("redbolt._tools.admin.results._LOCK_WAIT", 0.01)
     assert reset(valkey.url, "y\n").exit_code == 69
     assert raw(valkey, "EXISTS", RECORD_KEY)
 

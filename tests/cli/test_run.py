@@ -244,7 +244,7 @@ def test_ignored_signals_stay_ignored(node: LocalNode) -> None:
 def test_a_signal_just_after_the_acquire_leaves_no_lock(node: LocalNode) -> None:
     program = """
 import os, signal, sys, redbolt
-from redbolt._backends import backend_of
+from redbolt._locks.backends import backend_of
 from redbolt._cli.run import run
 
 class Lock(redbolt.Lock):

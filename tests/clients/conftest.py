@@ -25,4 +25,4 @@ def client_class(request: pytest.FixtureRequest) -> Any:
 @pytest.fixture
 def patient_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a lookup hear every sentinel that answers, however slow the machine is."""
-    monkeypatch.setattr("redbolt._clients.sentinel._REPLY_GRACE_PERIOD", 30)
+    monkeypatch.setattr("redbolt._redis.clients.sentinel._REPLY_GRACE_PERIOD", 30)

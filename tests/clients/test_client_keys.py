@@ -12,8 +12,8 @@ import pytest
 import redis
 import redis.asyncio
 
-from redbolt._clients.key_names import PLAIN_KEY_FORM, KeyForm, key_form
-from redbolt.node import Node, as_node, check_key, with_own_names
+from redbolt._redis.clients.key_names import PLAIN_KEY_FORM, KeyForm, key_form
+from redbolt._redis.clients.node import Node, as_node, check_key, with_own_names
 
 
 @pytest.fixture(autouse=True)

@@ -20,9 +20,9 @@ import valkey.connection
 
 import redbolt
 from redbolt import Lock, Node, NodesUnavailable, RedLock, SetupError
+from redbolt._redis.clients.node import as_node
 from redbolt.compat.redis_py import Lock as RedisPyLock
 from redbolt.local import LocalNode, LocalNodes
-from redbolt.node import as_node
 from tests.support.clients import client_list, eventually, raw
 from tests.support.scripted_node import ScriptedNode
 
@@ -172,7 +172,7 @@ lock = redbolt.Lock(redis.Redis(port=1), "name")
 try:
     redbolt.Lock(object(), "name")
 except TypeError:
-    print("valkey" in sys.modules, "ssl" in sys.modules and "redbolt._pure.tls" in sys.modules)
+    print("valkey" in sys.modules, "ssl" in sys.modules and "redbolt._redis.pure.tls" in sys.modules)
 """
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
     assert run.stdout.split() == ["False", "False"]

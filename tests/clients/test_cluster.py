@@ -21,12 +21,12 @@ import redbolt.asyncio
 from redbolt import Lock, Node, NodesUnavailable, SetupError
 from redbolt._base import events
 from redbolt._base.clock import sleep_until
-from redbolt._engine.cluster import Cluster
-from redbolt._engine.drivers import Sleep
-from redbolt._engine.slot_engine import SlotEngine
-from redbolt._local.clients import send_command
-from redbolt._local.cluster import cluster_info
-from redbolt._pure.node_state import NodeState
+from redbolt._redis.engine.cluster import Cluster
+from redbolt._redis.engine.drivers import Sleep
+from redbolt._redis.engine.slot_engine import SlotEngine
+from redbolt._redis.pure.node_state import NodeState
+from redbolt._tools.local.clients import send_command
+from redbolt._tools.local.cluster import cluster_info
 from redbolt.local import LocalCluster, LocalNode
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.event_loops import eventually_async, on_loop
@@ -359,7 +359,7 @@ def test_redirection_is_recorded_while_a_slot_refresh_is_blocked(monkeypatch: py
         assert answer.wait(10)
         return []
 
-    monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", fetch_slot_map)
+    monkeypatch.setattr("redbolt._redis.engine.cluster.fetch_slot_map", fetch_slot_map)
     refreshing = InBackground(topology.refresh)
     try:
         assert asked.wait(10)
@@ -504,8 +504,8 @@ def redirected(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         event.set()
         return original(until_ns)
 
-    monkeypatch.setattr("redbolt._engine.slot_engine.sleep_until", partial(record_backoff, sleep_until))
-    monkeypatch.setattr("redbolt._engine.redirected_commands.Sleep", partial(record_backoff, Sleep))
+    monkeypatch.setattr("redbolt._redis.engine.slot_engine.sleep_until", partial(record_backoff, sleep_until))
+    monkeypatch.setattr("redbolt._redis.engine.redirected_commands.Sleep", partial(record_backoff, Sleep))
     return event
 
 

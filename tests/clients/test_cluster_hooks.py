@@ -10,7 +10,7 @@ import valkey
 import redbolt
 import redbolt.compat
 from redbolt import Lock, Node
-from redbolt._clients.cluster_hooks import without_library_hook
+from redbolt._redis.clients.cluster_hooks import without_library_hook
 from redbolt.local import LocalCluster
 from tests.support.clients import LONG_NODE_TIMEOUT
 

@@ -11,12 +11,12 @@ from redis.crc import key_slot
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, Node, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._clients.cluster import ClusterSeeds, ShardInfo
-from redbolt._clients.replicated_node import with_replicas
-from redbolt._engine.cluster import Cluster, cluster_of
-from redbolt._local.clients import send_command
-from redbolt._local.cluster import cluster_info
-from redbolt._redis.replicas import ALL_ONLINE
+from redbolt._redis.clients.cluster import ClusterSeeds, ShardInfo
+from redbolt._redis.clients.replicated_node import with_replicas
+from redbolt._redis.engine.cluster import Cluster, cluster_of
+from redbolt._redis.protocol.replicas import ALL_ONLINE
+from redbolt._tools.local.clients import send_command
+from redbolt._tools.local.cluster import cluster_info
 from redbolt.local import LocalCluster
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -163,7 +163,7 @@ def report_slots(monkeypatch):
         groups = [
             ShardInfo(addresses[name], frozenset([addresses[name]]), (span,)) for name, span in slots.items()
         ]
-        monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", lambda *arguments: groups)
+        monkeypatch.setattr("redbolt._redis.engine.cluster.fetch_slot_map", lambda *arguments: groups)
         cluster.refresh()
 
     return report_slots
@@ -204,7 +204,7 @@ def test_timeout_counts_against_a_shard_unless_a_failover_has_replaced_the_serve
     """The first report may only give another name for the seed, so the seed's silence is the shard's."""
     with FaultProxy(valkey) as seed, FaultProxy(valkey) as reported:
         slot_map = []
-        monkeypatch.setattr("redbolt._engine.cluster.fetch_slot_map", lambda *_: slot_map)
+        monkeypatch.setattr("redbolt._redis.engine.cluster.fetch_slot_map", lambda *_: slot_map)
 
         def report(server):
             slot_map[:] = [ShardInfo(address(server), frozenset([address(server)]), ((0, 16383),))]

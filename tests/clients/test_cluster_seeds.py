@@ -9,7 +9,7 @@ from redis.cluster import ClusterNode
 
 import redbolt
 import redbolt.asyncio
-from redbolt._clients import server_identity
+from redbolt._redis.clients import server_identity
 from redbolt.local import LocalCluster
 
 

@@ -12,10 +12,10 @@ import redis.sentinel
 
 import redbolt
 import redbolt.asyncio
-from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._engine import sentinel_failover
-from redbolt._engine.contract import HEALTH_CHECK_IDLE_NS
-from redbolt._pure.connection import Connection
+from redbolt._redis.clients.sentinel import SentinelPrimary
+from redbolt._redis.engine import sentinel_failover
+from redbolt._redis.engine.contract import HEALTH_CHECK_IDLE_NS
+from redbolt._redis.pure.connection import Connection
 from tests.support.client_limit import client_limit
 from tests.support.clients import eventually, raw
 from tests.support.event_loops import eventually_async

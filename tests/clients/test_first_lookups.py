@@ -10,8 +10,8 @@ import redis
 
 import redbolt
 import redbolt.compat.redis_py
-from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._clients.sentinel_state import Answer, PrimaryState
+from redbolt._redis.clients.sentinel import SentinelPrimary
+from redbolt._redis.clients.sentinel_state import Answer, PrimaryState
 from tests.support.requests import InBackground
 from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 
@@ -19,7 +19,7 @@ from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 @pytest.fixture
 def endless_wait(monkeypatch):
     """Let the wait for a majority outlast the test, however slow the machine is."""
-    monkeypatch.setattr("redbolt._clients.sentinel._MAJORITY_WAIT", 600)
+    monkeypatch.setattr("redbolt._redis.clients.sentinel._MAJORITY_WAIT", 600)
 
 
 @pytest.fixture
@@ -152,9 +152,9 @@ def test_wait_ends_after_twelve_gaps_or_a_quarter_of_the_timeout(
         gaps = results.get.call_count - (results.get.call_count > gaps_before)
         return gaps * gap_ms * 1_000_000
 
-    monkeypatch.setattr("redbolt._clients.sentinel.now_ns", now_ns)
-    monkeypatch.setattr("redbolt._clients.sentinel.helper_queue", lambda: results)
-    monkeypatch.setattr("redbolt._clients.sentinel.start_helper_thread", Mock())  # so nobody is asked
+    monkeypatch.setattr("redbolt._redis.clients.sentinel.now_ns", now_ns)
+    monkeypatch.setattr("redbolt._redis.clients.sentinel.helper_queue", lambda: results)
+    monkeypatch.setattr("redbolt._redis.clients.sentinel.start_helper_thread", Mock())  # so nobody is asked
 
     assert primary._ask_all(state, cutoff_ns=0) == []
     assert results.get.call_count == gaps_before + 1 + gaps_after

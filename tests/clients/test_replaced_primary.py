@@ -10,8 +10,8 @@ from itertools import cycle
 import pytest
 
 import redbolt
-from redbolt._clients.sentinel import SentinelPrimary
-from redbolt._engine.contract import PRIMARY_TTL_NS
+from redbolt._redis.clients.sentinel import SentinelPrimary
+from redbolt._redis.engine.contract import PRIMARY_TTL_NS
 from tests.support.actors import each_api
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.owners import TaskOwner, ThreadOwner
@@ -122,7 +122,9 @@ def test_call_that_spent_its_timeout_on_both_primaries_does_not_fail_later_calls
     primaries, background, clock, monkeypatch
 ):
     # A thread would take the moved clock for a stall, and extend its timeout.
-    monkeypatch.setattr("redbolt._pure.connection_set.ConnectionSet.extend_connect_timeouts", lambda *_: None)
+    monkeypatch.setattr(
+        "redbolt._redis.pure.connection_set.ConnectionSet.extend_connect_timeouts", lambda *_: None
+    )
     first, later = (primaries.lock(database=1) for _ in range(2))
     connecting = hold_next_reply(primaries.old, lambda: background.submit(first.locked))
     primaries.fail_over()
@@ -295,7 +297,7 @@ def test_renewal_does_not_follow_an_unanswered_one_to_the_old_primary(primaries,
 def test_lease_is_renewed_on_the_new_primary_after_a_renewal_times_out_at_the_old_one(
     primaries, service, clock, monkeypatch
 ):
-    monkeypatch.setattr("redbolt._pure.connection._SILENCE_TIMEOUT_NS", 600_000_000_000)
+    monkeypatch.setattr("redbolt._redis.pure.connection._SILENCE_TIMEOUT_NS", 600_000_000_000)
     lock = primaries.lock("order", 300, renew=True)
     lock.acquire()
     primaries.replicate("order")

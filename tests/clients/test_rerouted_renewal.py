@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Settings
-from redbolt._engine.contract import GONE
-from redbolt._engine.slot_renewal import SlotRenewal
-from redbolt._redis.commands import EXTEND
+from redbolt._redis.engine import Settings
+from redbolt._redis.engine.contract import GONE
+from redbolt._redis.engine.slot_renewal import SlotRenewal
+from redbolt._redis.protocol.commands import EXTEND
 from tests.support.clients import eventually
 from tests.support.leases import acquire_and_renew
 

@@ -15,7 +15,7 @@ import valkey.sentinel
 
 import redbolt
 from redbolt import Lock, Node
-from redbolt._clients.sentinel import SentinelPrimary
+from redbolt._redis.clients.sentinel import SentinelPrimary
 
 SENTINELS = (("a", 26379), ("b", 26379), ("c", 7))
 PRIMARY = SentinelPrimary("main", SENTINELS)

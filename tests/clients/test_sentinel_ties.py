@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 import redbolt
-from redbolt._clients.sentinel_state import Answer, PrimaryState
+from redbolt._redis.clients.sentinel_state import Answer, PrimaryState
 from tests.support.clients import eventually, raw
 from tests.support.scripted_sentinels import scripted_service  # noqa: F401
 

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 import redbolt
-from redbolt._admin.backends import admin_for
 from redbolt._cli.commands import cli
 from redbolt._cli.parameters import Url
+from redbolt._tools.admin.backends import admin_for
 
 SECRET = "tulip"
 TEMPLATES = [

@@ -17,7 +17,7 @@ def subscriptions(server):
 
 @pytest.mark.usefixtures("crowded")
 def test_subscription_follows_a_proxy_to_another_server(callers, valkeys, clock, monkeypatch):
-    monkeypatch.setattr("redbolt._engine.listener._MAX_SILENCE_NS", 60 * 10**9)
+    monkeypatch.setattr("redbolt._redis.engine.listener._MAX_SILENCE_NS", 60 * 10**9)
     old, new = valkeys[:2]
     with FaultProxy(old) as proxy, Contenders(old) as before, Contenders(new) as after:
         lock = callers.lock(callers.connect(proxy))

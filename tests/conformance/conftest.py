@@ -8,7 +8,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from redbolt._holders import periodic_checks
+from redbolt._locks.holders import periodic_checks
 from tests.conformance.scenario import Scenario
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401

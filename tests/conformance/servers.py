@@ -16,8 +16,8 @@ import redbolt.asyncio.sql
 import redbolt.asyncio.zookeeper
 import redbolt.sql
 import redbolt.zookeeper
-from redbolt._operations import unconfirmed
-from redbolt._sql import database
+from redbolt._locks.redis.operations import unconfirmed
+from redbolt._locks.sql import database
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually
 

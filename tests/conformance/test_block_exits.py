@@ -16,8 +16,8 @@ import pytest
 import uvloop
 
 from redbolt import LockNotOwned
-from redbolt._holders.blocks import release_block
-from redbolt._operations import unconfirmed
+from redbolt._locks.holders.blocks import release_block
+from redbolt._locks.redis.operations import unconfirmed
 from tests.conformance.cases import block_rule
 from tests.conformance.scenario import TIMEOUT
 from tests.support.clients import eventually
@@ -235,7 +235,7 @@ def test_next_request_of_a_pool_thread_is_refused_while_another_thread_ends_its_
             seen.append(pool.submit(Context().run, next_request).result(TIMEOUT))
         return release_block(*arguments)
 
-    for module in ("_lock.base", "_sessions.lock_algorithms"):
+    for module in ("_locks.redis.base.base", "_locks.sessions.lock_algorithms"):
         monkeypatch.setattr(f"redbolt.{module}.release_block", release_after_next_request)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(Context().run, stack.enter_context, lock).result(TIMEOUT)

@@ -10,8 +10,8 @@ from redis.crc import key_slot
 from redis.exceptions import BusyLoadingError, ResponseError
 
 import redbolt
-from redbolt._local.clients import send_command
-from redbolt._local.cluster import cluster_info
+from redbolt._tools.local.clients import send_command
+from redbolt._tools.local.cluster import cluster_info
 from redbolt.local import LocalCluster
 from tests.conformance import test_conformance as rules
 from tests.conformance.lock_types import TYPES
@@ -177,7 +177,7 @@ def test_conformance_rules_hold_during_cluster_topology_changes(engine_kind, cha
     monkeypatch.setenv("REDBOLT_ENGINE", engine_kind)
     # Use a long node timeout: a timed-out attempt may leave its key behind, since a migrating slot refuses
     # the undo.
-    monkeypatch.setattr("redbolt._profile.options._DEFAULT_NODE_TIMEOUT", 10.0)
+    monkeypatch.setattr("redbolt._locks.redis.profile.options._DEFAULT_NODE_TIMEOUT", 10.0)
     caller_kinds = ("threads", "tasks") if engine_kind == "native" else ("tasks", "threads")
     is_over = threading.Event()
     with ExitStack() as stack:

@@ -8,7 +8,7 @@ import pytest
 from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
-from redbolt._holders import periodic_checks
+from redbolt._locks.holders import periodic_checks
 from tests.conformance.cases import block_rule, rule
 from tests.conformance.entry_styles import EXIT_STACK
 from tests.conformance.scenario import Hold, wait_for_entry

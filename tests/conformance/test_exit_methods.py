@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from redbolt._holders.with_statements import WatchedExit
+from redbolt._locks.holders.with_statements import WatchedExit
 from tests.conformance.cases import block_rule
 from tests.conformance.test_block_exits import NO_ERROR, context_manager, has_no_client
 

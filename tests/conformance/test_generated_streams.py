@@ -13,7 +13,7 @@ import pytest
 
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt._holders import periodic_checks
+from redbolt._locks.holders import periodic_checks
 from tests.conformance.cases import block_rule
 from tests.conformance.lock_types import transaction
 from tests.conformance.scenario import TIMEOUT

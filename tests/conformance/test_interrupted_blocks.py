@@ -48,7 +48,9 @@ def test_block_interrupted_at_any_instruction_leaves_no_lock_renewed(scenario, r
 
 def is_outside_backends(point):
     """Exclude interrupt points in the engines and database connections, which have their own tests."""
-    return not any(f"/{folder}/" in point[0].co_filename for folder in ("_pure", "_sql", "_zookeeper"))
+    return not any(
+        f"/{folder}/" in point[0].co_filename for folder in ("_redis/pure", "_locks/sql", "_locks/zookeeper")
+    )
 
 
 @block_rule(applies_to=is_renewed_type, callers=["tasks"])

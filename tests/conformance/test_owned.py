@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from redbolt import LockLost, NodesUnavailable
-from redbolt._sql.database import Database
+from redbolt._locks.sql.database import Database
 from tests.conformance.cases import rule
 from tests.conformance.scenario import TIMEOUT
 from tests.support.clients import eventually

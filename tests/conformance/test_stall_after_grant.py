@@ -11,8 +11,8 @@ from itertools import count
 import pytest
 
 from redbolt import LockLost
-from redbolt._operations import acquire
-from redbolt._sessions.backend import PendingAcquire
+from redbolt._locks.redis.operations import acquire
+from redbolt._locks.sessions.backend import PendingAcquire
 from tests.conformance.cases import rule
 from tests.conformance.entry_styles import WITH_STATEMENT, async_statement
 from tests.conformance.scenario import TIMEOUT, wait_for_entry

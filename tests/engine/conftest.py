@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine import Engine
-from redbolt._engine.thread_tracker import ThreadTracker
+from redbolt._redis.engine import Engine
+from redbolt._redis.engine.thread_tracker import ThreadTracker
 from tests.support.key_trackers import TrackerFactory
 
 

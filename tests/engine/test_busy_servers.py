@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Event
-from redbolt._engine.contract import NODE_READY, TRACKING_LOST, TTL_REPORTED
-from redbolt._engine.thread_tracker import ThreadTracker
+from redbolt._redis.engine import Engine, Event
+from redbolt._redis.engine.contract import NODE_READY, TRACKING_LOST, TTL_REPORTED
+from redbolt._redis.engine.thread_tracker import ThreadTracker
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import KEY, InBackground

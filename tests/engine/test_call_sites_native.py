@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt._holders import labels
+from redbolt._locks.holders import labels
 from tests.support.clients import LONG_NODE_TIMEOUT
 
 

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Settings, Votes
-from redbolt._redis.commands import (
+from redbolt._redis.engine import Engine, Settings, Votes
+from redbolt._redis.protocol.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
     ADD_TIME,
@@ -28,7 +28,7 @@ from redbolt._redis.commands import (
     SET_TTL,
     Command,
 )
-from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, UNDECIDED, YES, drift_ns
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import (

@@ -16,12 +16,12 @@ import pytest
 import redbolt
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.snapshots import snapshot
-from redbolt._operations import unconfirmed
-from redbolt._pure import late_deletes, node_state
-from redbolt._pure.connection import Connection
-from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.pool import Pool
-from redbolt._waiting import queue as queues
+from redbolt._locks.redis.operations import unconfirmed
+from redbolt._locks.redis.waiting import queue as queues
+from redbolt._redis.pure import late_deletes, node_state
+from redbolt._redis.pure.connection import Connection
+from redbolt._redis.pure.connection_set import ConnectionSet
+from redbolt._redis.pure.pool import Pool
 
 pytestmark = [pytest.mark.usefixtures("frequent_thread_switches"), pytest.mark.every_case]
 

@@ -14,9 +14,9 @@ import redis
 
 import redbolt
 import redbolt.compat
-from redbolt._engine import engine_for
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import engine_for
 from redbolt.local import LocalNode
-from redbolt.node import Node
 from tests.support.clients import eventually, raw
 
 SRC = str(Path(redbolt.__file__).parents[1])
@@ -46,8 +46,8 @@ def test_requested_engine_kind_is_used(engine_of, engine_kind: str) -> None:
     engine = engine_of("redis://127.0.0.1:1")
     assert engine.kind == engine_kind
     module = type(engine).__module__
-    assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._pure")
-    assert type(engine.votes()).__module__.split(".")[:2] == module.split(".")[:2]
+    assert module == "redbolt._core" if engine_kind == "native" else module.startswith("redbolt._redis.pure")
+    assert type(engine.votes()).__module__.split(".")[:3] == module.split(".")[:3]
     assert engine is redbolt.Lock("redis://127.0.0.1:1", "name", engine=engine_kind, replicas=0)._lock_engine
 
 
@@ -156,7 +156,7 @@ def test_close_also_closes_connections_reopened_after_an_earlier_close(
 SLOW_IMPORT_PROGRAM = """
 import threading, time
 from redbolt import Lock
-from redbolt._redis import commands
+from redbolt._redis.protocol import commands
 
 class Slow(tuple):
     def __len__(self):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from redbolt._engine import contract
+from redbolt._redis.engine import contract
 from tests.support.selection import NOT_QUICK
 
 RULES = re.split(r"\n(?=\d+\. )", contract.__doc__ or "")[1:]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from redbolt._redis.server_errors import (
+from redbolt._locks.redis.waiting.server_queue import is_queue_refusal
+from redbolt._redis.protocol.server_errors import (
     ErrorCategory,
     classify_error,
     is_transient,
     lacks_hello,
     should_try_next_variant,
 )
-from redbolt._waiting.server_queue import is_queue_refusal
 
 M = ErrorCategory
 ERROR_MEANINGS = {

@@ -13,9 +13,9 @@ import redis.asyncio
 
 import redbolt
 import redbolt.asyncio
-from redbolt._engine import Settings
-from redbolt._redis.commands import EXTEND, HAND_OFF, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, YES
+from redbolt._redis.engine import Settings
+from redbolt._redis.protocol.commands import EXTEND, HAND_OFF, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, YES
 from redbolt.compat import redis_py
 from redbolt.local import LocalNode
 from tests.support.actors import APIS, NODE_TIMEOUT

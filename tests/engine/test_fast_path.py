@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import redbolt
-from redbolt._engine import engine_for
-from redbolt._redis.commands import TYPE
-from redbolt._redis.quorum import GRANTED, REFUSED, YES
+from redbolt._redis.engine import engine_for
+from redbolt._redis.protocol.commands import TYPE
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, YES
 from tests.support.clients import eventually
 from tests.support.requests import attempt
 from tests.support.resp import OK

@@ -11,10 +11,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine import Engine
-from redbolt._engine.contract import MAX_KEY
-from redbolt._redis.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
-from redbolt._redis.quorum import FAULT, NO, YES
+from redbolt._redis.engine import Engine
+from redbolt._redis.engine.contract import MAX_KEY
+from redbolt._redis.protocol.commands import ACQUIRE, DELETE_RECEIPT, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import received_commands

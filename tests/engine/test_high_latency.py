@@ -12,7 +12,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import RedLock
-from redbolt._redis.timeouts import adaptive_timeout_ns, max_timeout_ns, remaining_timeout_ns
+from redbolt._redis.protocol.timeouts import adaptive_timeout_ns, max_timeout_ns, remaining_timeout_ns
 from tests.conftest import ENGINE_KINDS
 from tests.support.added_rtt import DistantServers
 from tests.support.clients import eventually

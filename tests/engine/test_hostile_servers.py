@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from redbolt import Lock, close
-from redbolt._engine import Engine, Settings
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import FAULT, NO, YES
+from redbolt._redis.engine import Engine, Settings
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import FAULT, NO, YES
 from tests.support.clients import SLACK, eventually
 from tests.support.requests import attempt, by_command, causes, node_votes, with_new_engines
 from tests.support.resp import NIL, OK, error, push

@@ -17,8 +17,8 @@ import pytest
 
 import redbolt.asyncio
 from redbolt import Lock, NodesUnavailable
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.quorum import FAULT, YES
+from redbolt._redis.protocol.quorum import FAULT, YES
+from redbolt._redis.pure.watchdog import WATCHDOG
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw, sockets_to_port, watchdog_thread_ids
 from tests.support.key_trackers import tracking_clients

@@ -8,10 +8,17 @@ from collections.abc import Callable
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Event
-from redbolt._engine.contract import KEY_CHANGED, MAX_KEY, MAX_REPLY, NODE_READY, TRACKING_LOST, TTL_REPORTED
-from redbolt._redis.commands import TTL
-from redbolt._redis.quorum import FAULT, NO, YES
+from redbolt._redis.engine import Event
+from redbolt._redis.engine.contract import (
+    KEY_CHANGED,
+    MAX_KEY,
+    MAX_REPLY,
+    NODE_READY,
+    TRACKING_LOST,
+    TTL_REPORTED,
+)
+from redbolt._redis.protocol.commands import TTL
+from redbolt._redis.protocol.quorum import FAULT, NO, YES
 from redbolt.local import LocalNode
 from tests.support.clients import eventually, fd_count, raw
 from tests.support.event_loops import on_linux, packet_count, received_commands

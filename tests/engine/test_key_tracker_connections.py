@@ -12,11 +12,17 @@ import redis.connection
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine import Event, engine_for
-from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TRACKING_LOST, TTL_REPORTED
-from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._redis.commands import TTL
-from redbolt._redis.quorum import FAULT, YES
+from redbolt._redis.engine import Event, engine_for
+from redbolt._redis.engine.contract import (
+    CLOSED_IN_HANDSHAKE,
+    KEY_CHANGED,
+    NODE_READY,
+    TRACKING_LOST,
+    TTL_REPORTED,
+)
+from redbolt._redis.engine.thread_tracker import ThreadTracker
+from redbolt._redis.protocol.commands import TTL
+from redbolt._redis.protocol.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, UserDefinedConnection, eventually, fd_count, raw, watchdog_thread_ids
 from tests.support.deployments import command_calls

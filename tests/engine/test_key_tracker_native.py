@@ -15,9 +15,9 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine.contract import NODE_READY, TRACKING_LOST
-from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._redis.quorum import YES
+from redbolt._redis.engine.contract import NODE_READY, TRACKING_LOST
+from redbolt._redis.engine.thread_tracker import ThreadTracker
+from redbolt._redis.protocol.quorum import YES
 from tests.support.clients import SLACK, eventually
 from tests.support.key_trackers import next_events
 from tests.support.requests import KEY, InBackground, attempt, by_command, native_engine, node_votes

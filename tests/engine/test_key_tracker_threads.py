@@ -14,11 +14,11 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Event, Settings, thread_tracker
-from redbolt._engine.contract import MESSAGE, NODE_READY, NOTIFICATION_CHANNEL_PREFIX, TRACKING_LOST
-from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._pure.descriptors import NO_IDENTITY, identity
-from redbolt._redis.quorum import YES
+from redbolt._redis.engine import Event, Settings, thread_tracker
+from redbolt._redis.engine.contract import MESSAGE, NODE_READY, NOTIFICATION_CHANNEL_PREFIX, TRACKING_LOST
+from redbolt._redis.engine.thread_tracker import ThreadTracker
+from redbolt._redis.protocol.quorum import YES
+from redbolt._redis.pure.descriptors import NO_IDENTITY, identity
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw
 from tests.support.key_trackers import (

@@ -4,9 +4,9 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import NEVER
-from redbolt._pure.pool import Pool
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.commands import RELEASE
+from redbolt._redis.protocol.commands import RELEASE
+from redbolt._redis.pure.pool import Pool
+from redbolt._redis.pure.watchdog import WATCHDOG
 from tests.support.actors import each_api
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.middlebox import Middlebox

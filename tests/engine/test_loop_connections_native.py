@@ -11,9 +11,9 @@ import weakref
 
 import pytest
 
-from redbolt._engine import Engine
-from redbolt._redis.commands import EXISTS, RELEASE
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
+from redbolt._redis.engine import Engine
+from redbolt._redis.protocol.commands import EXISTS, RELEASE
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNode
 from tests.support.clients import raw
 from tests.support.event_loops import (

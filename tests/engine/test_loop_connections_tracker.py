@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from redbolt._engine import Event
-from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
-from redbolt._redis.commands import DELETE_RECEIPT, EXISTS
-from redbolt._redis.quorum import GRANTED, OPEN, YES
+from redbolt._redis.engine import Event
+from redbolt._redis.engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._redis.protocol.commands import DELETE_RECEIPT, EXISTS
+from redbolt._redis.protocol.quorum import GRANTED, OPEN, YES
 from tests.support.clients import raw, urls_of
 from tests.support.event_loops import (
     LoopClient,

@@ -11,9 +11,9 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt._redis.commands import EXISTS, RELEASE
-from redbolt._redis.quorum import FAULT, NO, YES
-from redbolt._waiting.server_queue import Ticket
+from redbolt._locks.redis.waiting.server_queue import Ticket
+from redbolt._redis.protocol.commands import EXISTS, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, NO, YES
 from tests.support.actors import each_api
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.deployments import stable_count

@@ -8,9 +8,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._engine.drivers import Request
-from redbolt._redis.commands import RENEW
-from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
+from redbolt._redis.engine.drivers import Request
+from redbolt._redis.protocol.commands import RENEW
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from tests.support.clients import eventually
 from tests.support.key_trackers import SHORT_TIMEOUT_NS, attempt_on_nodes, scripted_tracking_node
 from tests.support.requests import (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._engine.contract import MAX_KEY, MESSAGE, NOTIFICATION_CHANNEL_PREFIX
+from redbolt._redis.engine.contract import MAX_KEY, MESSAGE, NOTIFICATION_CHANNEL_PREFIX
 from tests.support.clients import raw
 from tests.support.key_trackers import key_changed_event, next_events, track_key
 

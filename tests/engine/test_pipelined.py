@@ -9,12 +9,12 @@ import pytest
 from redis import Redis
 
 from redbolt import Node
-from redbolt._engine import Settings, engine_for
-from redbolt._engine.contract import MAX_VALUE, TOO_LONG
-from redbolt._engine.event_loop import loop_engine
-from redbolt._redis.commands import ACQUIRE, COMMIT, EXISTS, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
-from redbolt._redis.packing import MAX_PACKED_BYTES, pack_arguments, pack_command
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED
+from redbolt._redis.engine import Settings, engine_for
+from redbolt._redis.engine.contract import MAX_VALUE, TOO_LONG
+from redbolt._redis.engine.event_loop import loop_engine
+from redbolt._redis.protocol.commands import ACQUIRE, COMMIT, EXISTS, IS_OWNER, REENTRANT_ACQUIRE, RELEASE
+from redbolt._redis.protocol.packing import MAX_PACKED_BYTES, pack_arguments, pack_command
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import HasAddress, eventually, raw
 from tests.support.deployments import command_calls

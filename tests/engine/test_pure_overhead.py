@@ -3,11 +3,11 @@
 import pytest
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Settings, engine_for
-from redbolt._pure import engine as pure
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.commands import RELEASE
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import Settings, engine_for
+from redbolt._redis.protocol.commands import RELEASE
+from redbolt._redis.pure import engine as pure
+from redbolt._redis.pure.watchdog import WATCHDOG
 from tests.support.clients import eventually
 from tests.support.python_calls import python_calls
 from tests.support.requests import Grant

@@ -1,7 +1,7 @@
 """A request with pipelined commands may be queued on the connection of another thread."""
 
-from redbolt._redis.commands import RELEASE
-from redbolt._redis.packing import pack_command
+from redbolt._redis.protocol.commands import RELEASE
+from redbolt._redis.protocol.packing import pack_command
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 from tests.support.requests import KEY, TOKEN, InBackground, attempt

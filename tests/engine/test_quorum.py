@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from redbolt._redis import quorum as quorum_rules
-from redbolt._redis import server_errors
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, WAITING, drift_ns
-from redbolt._redis.server_errors import ERROR_TABLE, ErrorCategory
+from redbolt._redis.protocol import quorum as quorum_rules
+from redbolt._redis.protocol import server_errors
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, UNDECIDED, WAITING, drift_ns
+from redbolt._redis.protocol.server_errors import ERROR_TABLE, ErrorCategory
 from tests.engine.test_error_classification import ERROR_MEANINGS
 
 core: Any = importlib.import_module("redbolt._core")

@@ -13,7 +13,7 @@ import redis
 from redis.credentials import UsernamePasswordCredentialProvider
 
 import redbolt
-from redbolt._engine import engine_for, engines, registry
+from redbolt._redis.engine import engine_for, engines, registry
 from redbolt.local import LocalCluster, LocalNode, LocalSentinels
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy

@@ -1,7 +1,7 @@
 """The pure engine assumes a connection limit only if a new connection fails while another one works."""
 
 import redbolt
-from redbolt._pure.connection import Connection
+from redbolt._redis.pure.connection import Connection
 
 
 def test_a_connection_that_has_timed_out_does_not_count_as_working(valkey, monkeypatch):

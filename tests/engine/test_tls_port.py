@@ -56,7 +56,7 @@ def test_a_slow_tls_handshake_is_retried_with_the_full_timeout(
     valkey: LocalNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the first handshake exceeds its short timeout, a second one gets the client's full timeout."""
-    monkeypatch.setattr("redbolt._clients.tls_port._FIRST_HANDSHAKE_TIMEOUT", 1e-6)
+    monkeypatch.setattr("redbolt._redis.clients.tls_port._FIRST_HANDSHAKE_TIMEOUT", 1e-6)
     with TlsProxy(valkey, Certificate(tmp_path)) as front:
         connection = connection_for(f"rediss://{front.host}:{front.port}?ssl_ca_certs={front.ca}")
         connection.connect()

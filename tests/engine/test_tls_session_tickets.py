@@ -12,8 +12,8 @@ import redis.sentinel
 
 import redbolt
 from redbolt import admin
-from redbolt._admin.servers import servers
 from redbolt._cli.doctor import examine_nodes
+from redbolt._tools.admin.servers import servers
 from redbolt.local import LocalNode, LocalSentinels
 from tests.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw

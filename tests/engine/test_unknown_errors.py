@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from redbolt import LockLost, ReleaseUnconfirmed, SetupError
-from redbolt._engine import Settings
-from redbolt._redis.commands import COMMANDS, EXISTS, RELEASE, Command, Decoder
-from redbolt._redis.packing import pack_arguments
-from redbolt._redis.quorum import FAULT, GRANTED, YES, drift_ns
+from redbolt._redis.engine import Settings
+from redbolt._redis.protocol.commands import COMMANDS, EXISTS, RELEASE, Command, Decoder
+from redbolt._redis.protocol.packing import pack_arguments
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import TOKEN, by_command, causes, node_votes, send_request, warmed_up

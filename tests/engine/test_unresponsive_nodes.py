@@ -10,9 +10,9 @@ from functools import partial
 
 import pytest
 
-from redbolt._engine import Engine
-from redbolt._redis.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
-from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED, YES
+from redbolt._redis.engine import Engine
+from redbolt._redis.protocol.commands import EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, UNDECIDED, YES
 from tests.support.clients import SLACK, eventually
 from tests.support.event_loops import received_commands
 from tests.support.requests import (

@@ -8,11 +8,20 @@ from collections.abc import Callable
 
 import pytest
 
-from redbolt._engine import Engine, Settings
-from redbolt._engine.contract import PROBE_TOKEN
-from redbolt._engine.event_loop import loop_engine
-from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF, IS_OWNER, RELEASE, SET_TTL, TYPE, Command
-from redbolt._redis.quorum import FAULT, GRANTED, YES
+from redbolt._redis.engine import Engine, Settings
+from redbolt._redis.engine.contract import PROBE_TOKEN
+from redbolt._redis.engine.event_loop import loop_engine
+from redbolt._redis.protocol.commands import (
+    EXISTS,
+    EXTEND,
+    HAND_OFF,
+    IS_OWNER,
+    RELEASE,
+    SET_TTL,
+    TYPE,
+    Command,
+)
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, YES
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import on_loop, received_commands
 from tests.support.requests import (

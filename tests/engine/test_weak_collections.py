@@ -10,9 +10,9 @@ from redis.crc import key_slot
 
 import redbolt
 import redbolt.asyncio
-from redbolt._engine import engine_for, event_loop
-from redbolt._engine.cluster import cluster_of
-from redbolt._waiting import queue
+from redbolt._locks.redis.waiting import queue
+from redbolt._redis.engine import engine_for, event_loop
+from redbolt._redis.engine.cluster import cluster_of
 from tests.support.scripted_node import ScriptedNode
 
 

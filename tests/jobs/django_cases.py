@@ -23,10 +23,10 @@ from django.test import TestCase
 import redbolt
 import redbolt.asyncio
 from redbolt._base.background import ForegroundThread
-from redbolt._holders import open_transaction
-from redbolt._idempotent import withholding
-from redbolt._idempotent.placeholders import state_of
-from redbolt._jobs import django_writes
+from redbolt._locks.holders import open_transaction
+from redbolt._services.idempotent import withholding
+from redbolt._services.idempotent.placeholders import state_of
+from redbolt._services.jobs import django_writes
 from tests.support.clients import eventually, raw
 from tests.until_commit.settings import django_database
 
@@ -251,7 +251,7 @@ class Results(Calls, unittest.TestCase):
     def test_old_placeholder_is_not_awaited(self):
         pay = self.payment(blocking=False)
         with atomic():
-            with patch("redbolt._idempotent.placeholders.time", time_ns=lambda: 10**18):
+            with patch("redbolt._services.idempotent.placeholders.time", time_ns=lambda: 10**18):
                 pay()
             with pytest.raises(redbolt.ResultUnavailable, match="withheld"):
                 self.elsewhere(pay)

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import redbolt
-from redbolt._jobs.cron import Cron
+from redbolt._services.jobs.cron import Cron
 from tests.support import old_release
 from tests.support.clients import eventually, raw
 from tests.support.docs import blocks
@@ -240,6 +240,6 @@ def test_invalid_schedule_raises_before_connecting(arguments, message):
 
 def test_missing_cronsim_package_raises_an_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "cronsim", None)
-    monkeypatch.delitem(sys.modules, "redbolt._jobs.cron")
+    monkeypatch.delitem(sys.modules, "redbolt._services.jobs.cron")
     with pytest.raises(ModuleNotFoundError, match="pip install cronsim"):
         redbolt.once(lambda: 1 / 0, "report", cron="@daily")

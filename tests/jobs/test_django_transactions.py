@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from redbolt import admin
-from redbolt._idempotent.placeholders import placeholder_for, rolled_back_record_for, state_of
-from redbolt._jobs.django_writes import _READ
+from redbolt._services.idempotent.placeholders import placeholder_for, rolled_back_record_for, state_of
+from redbolt._services.jobs.django_writes import _READ
 from tests.support import forked, zookeeper
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 

@@ -11,7 +11,7 @@ import pytest
 from pydantic import create_model
 from starlette.datastructures import QueryParams
 
-from redbolt._idempotent.fingerprints import fingerprint_maker
+from redbolt._services.idempotent.fingerprints import fingerprint_maker
 
 
 def digest(*args, of=True, **kwargs):

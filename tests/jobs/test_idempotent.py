@@ -18,8 +18,8 @@ from pydantic import Field, create_model
 import redbolt
 import redbolt.asyncio
 from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable, TransactionError
-from redbolt._idempotent import reads
-from redbolt._idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
+from redbolt._services.idempotent import reads
+from redbolt._services.idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import run

@@ -570,6 +570,6 @@ def test_task_of_a_closed_loop_is_collected_without_errors(idempotent, provider,
 def test_sync_function_does_not_import_the_shield(valkey):
     program = f"""import sys, redbolt
 redbolt.idempotent({valkey.url!r}, "pay")(lambda: 1)()
-print([name for name in ("anyio", "redbolt._idempotent.cancellation") if name in sys.modules])
+print([name for name in ("anyio", "redbolt._services.idempotent.cancellation") if name in sys.modules])
 """
     assert subprocess.check_output([sys.executable, "-c", program]).strip() == b"[]"

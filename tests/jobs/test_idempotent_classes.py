@@ -3,7 +3,7 @@
 import importlib.util
 import json
 import sys
-from dataclasses import dataclass, make_dataclass
+from dataclasses import asdict, dataclass, make_dataclass
 from enum import Enum
 from functools import partial
 from types import ModuleType
@@ -111,6 +111,13 @@ def test_moved_class_is_restored_until_its_former_module_is_imported(decorator, 
     gateway = request.getfixturevalue("gateway")
     request.getfixturevalue("monkeypatch").setitem(sys.modules, former, gateway)
     assert pay() == gateway.Item(1)
+
+
+def test_class_of_redbolt_is_restored_from_its_former_module(replay, store, monkeypatch):
+    monkeypatch.delitem(sys.modules, "redbolt.rate_limiter", raising=False)  # a pickle may have created it
+    admission = redbolt.Admission(1.5)
+    store("redbolt.rate_limiter:Admission", **asdict(admission))
+    assert replay() == admission
 
 
 def test_unknown_class_is_refused_until_it_is_imported(decorator, store, request):

@@ -237,7 +237,7 @@ def test_candidate_backs_off_after_a_failed_acquire(
             clock(RENEWAL_DUE)
             eventually(lambda: candidates and not candidates[0].leads)
 
-    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.2)
+    monkeypatch.setattr("redbolt._services.jobs.leader._ERROR_BACKOFF", 0.2)
     with redbolt.leader(valkey.url, "worker", on_change, engine=engine_kind, **OPTIONS) as leader:
         candidates.append(leader)
         eventually(lambda: len(tries) >= 2)

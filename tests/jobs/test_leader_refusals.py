@@ -16,9 +16,9 @@ from kazoo.exceptions import NoNodeError
 from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 import redbolt
-import redbolt.election
+import redbolt._services.jobs.election
 import redbolt.zookeeper
-from redbolt._jobs.leader import LeaderBase
+from redbolt._services.jobs.leader import LeaderBase
 from tests.jobs.test_step_down import TIMEOUT, call, election
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql
@@ -112,7 +112,7 @@ def on_zookeeper(request, name):
 )
 def backend(request, forced_engine, monkeypatch):
     """A server that refuses its clients within ``with backend.refusing():``."""
-    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._services.jobs.leader._ERROR_BACKOFF", 0.05)
     name = uuid.uuid4().hex
     with contextmanager(request.param)(request, name) as (url, refuse, accept):
         options = {"timeout": 2, "renew": True} if request.param is on_valkey else {"timeout": 2}
@@ -136,7 +136,7 @@ def refused(monkeypatch):
             candidates.add(candidate)
         clear_frames(error.__traceback__)  # pytest keeps the log record, and with it the waiter's pipe
 
-    monkeypatch.setattr("redbolt._jobs.leader.LeaderBase._note_failure", record)
+    monkeypatch.setattr("redbolt._services.jobs.leader.LeaderBase._note_failure", record)
     yield candidates
     candidates.clear()
 
@@ -259,7 +259,7 @@ def test_outage_at_the_start_is_logged_like_a_waiters(
     election, proxy, events, clock, caplog, monkeypatch, minutes
 ):
     caplog.set_level(logging.INFO, "redbolt")
-    monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 0)
+    monkeypatch.setattr("redbolt._services.jobs.leader._QUIET_START_NS", 0)
     spans = []
     monkeypatch.setattr("redbolt._base.events.span_observers", (spans.append,))
     failures, note_failure = [], LeaderBase._note_failure
@@ -297,7 +297,7 @@ def test_standby_counts_no_refusal_but_a_wrong_setup_counts(election, backend, v
 
 
 def test_brief_outage_at_the_start_is_not_logged(proxy, caplog, monkeypatch):
-    monkeypatch.setattr("redbolt._jobs.leader._QUIET_START_NS", 600_000_000_000)
+    monkeypatch.setattr("redbolt._services.jobs.leader._QUIET_START_NS", 600_000_000_000)
     proxy.refuse()
     with redbolt.election.Leader(proxy.url, "name") as leader:
         eventually(lambda: leader._rejoin_delay)

@@ -7,7 +7,7 @@ import pytest
 from django.utils.decorators import method_decorator
 
 import redbolt
-from redbolt._jobs.naming import name_maker
+from redbolt._services.names.naming import name_maker
 from tests.support.clients import raw
 
 

@@ -298,7 +298,7 @@ def test_job_retries_after_a_split_vote(
     decorate_job, engine_kind: str, valkeys: LocalNodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If each host gets some of the servers, and no host gets a quorum, they retry."""
-    monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (2 * SLACK, 2 * SLACK))
+    monkeypatch.setattr("redbolt._locks.redis.operations.once._BACKOFFS", (2 * SLACK, 2 * SLACK))
     for index, node in enumerate(valkeys):
         raw(node, "CONFIG", "RESETSTAT")
         raw(node, "SET", "report", f"host {index % 3}", "PX", 60_000)
@@ -316,7 +316,7 @@ def test_job_retries_after_a_split_vote(
     )
     assert job() == 1
     others.join()
-    monkeypatch.setattr("redbolt._operations.once._BACKOFFS", (60 * SLACK,))
+    monkeypatch.setattr("redbolt._locks.redis.operations.once._BACKOFFS", (60 * SLACK,))
     begun = time.monotonic()
     assert job() is None  # returns immediately, since a quorum has recorded the run
     assert time.monotonic() - begun < 5 * SLACK
@@ -345,7 +345,7 @@ def test_job_runs_despite_a_stale_token_from_an_outage(decorate_job, valkey, mon
     """When the server recovers, another host's timed-out attempt sets the key, and its undo deletes it a
     little later.
     """
-    real = redbolt._operations.once._random_backoff
+    real = redbolt._locks.redis.operations.once._random_backoff
     commands = iter([("SET", "report", "unanswered"), ("DEL", "report")])
 
     def pause(longest):
@@ -353,7 +353,7 @@ def test_job_runs_despite_a_stale_token_from_an_outage(decorate_job, valkey, mon
         raw(valkey, *next(commands, ("PING",)))
         return real(longest)
 
-    monkeypatch.setattr("redbolt._operations.once._random_backoff", pause)
+    monkeypatch.setattr("redbolt._locks.redis.operations.once._random_backoff", pause)
     job = decorate_job(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
     valkey.pause()
     assert job()

@@ -27,7 +27,7 @@ def server(engine_kind, valkey):
 @pytest.fixture
 def election(module, server, monkeypatch):
     """Runs ``scenario(add_candidate)``, where ``await add_candidate(on_change)`` adds a candidate."""
-    monkeypatch.setattr("redbolt.election._SESSION_ACQUIRE_TIMEOUT", 0.2)
+    monkeypatch.setattr("redbolt._services.jobs.election._SESSION_ACQUIRE_TIMEOUT", 0.2)
     shared = {"name": uuid.uuid4().hex, **server}
 
     async def main(scenario):
@@ -98,8 +98,8 @@ class TestOnEachBackend:
 
 
 def test_step_down_keeps_the_lock_until_a_running_callback_returns(election, module, monkeypatch):
-    monkeypatch.setattr(f"{module.__name__}.election.STEP_DOWN_TIMEOUT", 0.01)
-    monkeypatch.setattr(f"{module.__name__}.election.CALLBACK_TIMEOUT", 0.01)
+    monkeypatch.setattr(f"{module.leader.__module__}.STEP_DOWN_TIMEOUT", 0.01)
+    monkeypatch.setattr(f"{module.leader.__module__}.CALLBACK_TIMEOUT", 0.01)
     changes, done = [], threading.Event()
 
     def work(leads):
@@ -153,7 +153,7 @@ def test_step_down_pause_exceeds_the_polling_interval(election, options, pause):
 
 @pytest.mark.slow
 def test_wait_raises_setup_error_until_the_credentials_are_accepted(election, module, valkey, monkeypatch):
-    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._services.jobs.leader._ERROR_BACKOFF", 0.05)
     user = uuid.uuid4().hex
 
     async def scenario(add_candidate):
@@ -176,7 +176,7 @@ def test_wait_raises_setup_error_until_the_credentials_are_accepted(election, mo
 
 
 def test_wait_reports_an_unexpected_error_and_the_candidate_recovers(election, module, monkeypatch):
-    monkeypatch.setattr("redbolt._jobs.leader._ERROR_BACKOFF", 0.05)
+    monkeypatch.setattr("redbolt._services.jobs.leader._ERROR_BACKOFF", 0.05)
 
     def fail(*arguments, **options):
         raise OSError("too many open files")

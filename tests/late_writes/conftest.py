@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from redbolt._base.clock import now_ns, sleep_until
-from redbolt._local.clients import send_command
+from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.late_writes.targets import Servers
 from tests.support.clients import eventually, raw
@@ -35,7 +35,7 @@ def prompt_slot_renewals(monkeypatch):
     def sleep_briefly(_deadline_ns, unless):
         sleep_until(now_ns() + 5_000_000, unless)
 
-    monkeypatch.setattr("redbolt._engine.cluster.sleep_until", sleep_briefly)
+    monkeypatch.setattr("redbolt._redis.engine.cluster.sleep_until", sleep_briefly)
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from redis import Redis
 
-from redbolt._local.clients import send_command
+from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster
 from tests.support.clients import raw, urls_of
 from tests.support.stalling_proxy import StallingProxy

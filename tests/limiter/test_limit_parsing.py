@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from redbolt._limiter.limits import check_name, parse_limits
+from redbolt._services.limiter.limits import check_name, parse_limits
 
 COUNTS = {
     10: [

@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt import RateLimiter, admin
-from redbolt._limiter.keys import claim_key
+from redbolt._services.limiter.keys import claim_key
 from redbolt.local import LocalCluster
 from tests.support.clients import raw
 from tests.support.command_line import invoke

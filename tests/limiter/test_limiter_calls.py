@@ -101,7 +101,7 @@ def test_only_a_blocking_acquire_retries_during_an_outage(monkeypatch):
             if len(backoffs) == 3:
                 nodes[0].start()
 
-        monkeypatch.setattr("redbolt._engine.drivers.sleep_until", start_at_third_backoff)
+        monkeypatch.setattr("redbolt._redis.engine.drivers.sleep_until", start_at_third_backoff)
         with pytest.raises(redbolt.NodesUnavailable):
             limiter.acquire(blocking=False)
         assert not backoffs

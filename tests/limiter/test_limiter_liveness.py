@@ -8,9 +8,9 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._limiter.queue import Booking, WaitingCall, join
-from redbolt._limiter.requests import Reply
-from redbolt._limiter.rules import new_rules
+from redbolt._services.limiter.queue import Booking, WaitingCall, join
+from redbolt._services.limiter.requests import Reply
+from redbolt._services.limiter.rules import new_rules
 from redbolt.local import LocalNodes
 from tests.support.clients import eventually, raw
 from tests.support.tasks import in_tasks

@@ -9,8 +9,8 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._limiter.cancellation_shield import Shield
-from redbolt._limiter.queue import queues
+from redbolt._services.limiter.cancellation_shield import Shield
+from redbolt._services.limiter.queue import queues
 from tests.support.clients import raw
 from tests.support.monitor import Monitor
 from tests.support.server_clock import ServerClock
@@ -106,7 +106,7 @@ def test_booking_passes_to_the_next_waiter_and_the_last_withdraws_it(valkey, far
 def test_a_task_that_is_cancelled_during_its_request_leaves_no_booking(
     far_booking_limiter, valkey, monkeypatch
 ):
-    monkeypatch.setattr("redbolt._limiter.cancellation_shield._CANCEL_GRACE_PERIOD", 20)
+    monkeypatch.setattr("redbolt._services.limiter.cancellation_shield._CANCEL_GRACE_PERIOD", 20)
     send = Shield._send
 
     async def main():

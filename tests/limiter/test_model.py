@@ -219,7 +219,7 @@ class ModelChecker:
 @pytest.mark.heavy
 def test_random_calls_give_the_same_results_as_the_model(engine_kind, valkey, clock, monkeypatch, seed):
     # A waiter that wakes a second late books again, and a stall of the machine must not cause that.
-    monkeypatch.setattr("redbolt._limiter.waiting._MAX_LATENESS_NS", HOUR * 10**9)
+    monkeypatch.setattr("redbolt._services.limiter.waiting._MAX_LATENESS_NS", HOUR * 10**9)
 
     with CountingClock(valkey) as server_clock, Client(valkey) as server:
         checker = ModelChecker(seed, engine_kind, server, server_clock, clock)

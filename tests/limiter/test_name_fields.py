@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from redbolt._limiter.names import name_builder
+from redbolt._services.limiter.names import name_builder
 
 
 def login(user, place="web"):

@@ -17,8 +17,8 @@ import pytest
 import redis
 
 from redbolt import local
-from redbolt._local import node as node_module
-from redbolt._local import server_program as _server_program
+from redbolt._tools.local import node as node_module
+from redbolt._tools.local import server_program as _server_program
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, find_server, server_version
 from tests.support.clients import SLACK, eventually, fd_count, raw, thread_count
 from tests.support.ports import free_port

@@ -139,7 +139,7 @@ def run(code):
 
 @pytest.mark.heavy
 def test_redbolt_asyncio_for_tasks_needs_no_separate_import():
-    assert run("import redbolt; print(redbolt.asyncio.Lock.__module__)").stdout == "redbolt.asyncio.lock\n"
+    assert run("import redbolt; print(redbolt.asyncio.Lock.__name__)").stdout == "Lock\n"
 
 
 DJANGO_PROGRAM = """

@@ -11,7 +11,7 @@ import pytest
 import redbolt
 from redbolt._base import clock as _clock
 from redbolt._base.clock import now_ns
-from redbolt._redis.quorum import FAULT, GRANTED
+from redbolt._redis.protocol.quorum import FAULT, GRANTED
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.requests import InBackground, attempt, by_command, causes, node_votes
 from tests.support.resp import OK

@@ -15,10 +15,10 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt import LockNotOwned, NodesUnavailable
-from redbolt._operations import extend as extending
-from redbolt._operations import write_order
+from redbolt._locks.holders.lease import Lease, State
+from redbolt._locks.redis.operations import extend as extending
+from redbolt._locks.redis.operations import write_order
 from redbolt.compat.redis_py import Lock as CompatLock
-from redbolt.lease import Lease, State
 from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.signals import Interrupted, interrupt
@@ -194,9 +194,10 @@ def test_a_release_during_an_extension_does_not_hand_off(valkey, proxy, engine_k
     waiter = background.submit(other.acquire)
     eventually(lambda: lock._wait_queue.waiters)
     hand_offs = []
-    real = redbolt._operations.release.hand_off
+    real = redbolt._locks.redis.operations.release.hand_off
     monkeypatch.setattr(
-        "redbolt._operations.release.hand_off", lambda *arguments: hand_offs.append(1) or real(*arguments)
+        "redbolt._locks.redis.operations.release.hand_off",
+        lambda *arguments: hand_offs.append(1) or real(*arguments),
     )
 
     proxy.hold("down")
@@ -436,6 +437,6 @@ def test_multi_lock_batch_release_backs_off_if_a_member_is_already_being_release
     other_lock, other_lease = pairs[1]
     assert other_lock._lock_steps.begin_release(other_lock, other_lease, other_lock._lock_engine)
 
-    assert not redbolt.multi._release_atomically(pairs)
+    assert not redbolt._locks.redis.types.multi._release_atomically(pairs)
     assert other_lock.lease is None
     locks[0].release()

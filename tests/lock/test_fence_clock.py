@@ -57,7 +57,9 @@ def test_fence_increases_if_the_counter_is_ahead_of_the_clock(next_fence, counte
 
 
 def test_fence_ignores_the_client_clock(next_fence, monkeypatch):
-    monkeypatch.setattr("redbolt._operations.fence.time", SimpleNamespace(time_ns=lambda: 5 * 10**18))
+    monkeypatch.setattr(
+        "redbolt._locks.redis.operations.fence.time", SimpleNamespace(time_ns=lambda: 5 * 10**18)
+    )
     assert time.time_ns() // 1000 < next_fence() <= time.time_ns() // 1000
 
 

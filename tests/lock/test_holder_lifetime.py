@@ -12,7 +12,7 @@ import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt._holders.callers import calling_thread
+from redbolt._locks.holders.callers import calling_thread
 from redbolt.compat.redis_py import Lock as CompatLock
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program

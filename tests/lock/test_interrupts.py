@@ -258,8 +258,8 @@ def interrupt_points(
             operation(lock)
         if lock.lease is not None:
             lock.release()
-    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
-    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
+    inside = [point for point in dry_run.seen if "/_redis/pure/" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "/_redis/pure/" not in point[0].co_filename]
     assert len(outside) > 1  # the native engine runs few Python instructions
     return outside + random.sample(inside, min(max_engine_points, len(inside)))
 
@@ -309,7 +309,7 @@ def test_multi_lock_acquire_interrupted_at_any_instruction_leaves_no_token(
         with Interrupt() as dry_run:
             lock.acquire()
         lock.release()
-    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "/_redis/pure/" not in point[0].co_filename]
     for number, at in enumerate(outside):
         lock = make_multi_lock(f"name {number}")
         if run_with_interrupt(at, lock.acquire):

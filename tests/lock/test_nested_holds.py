@@ -4,7 +4,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost
-from redbolt._operations import extend
+from redbolt._locks.redis.operations import extend
 from tests.support.clients import raw
 
 

@@ -6,9 +6,9 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, NodesUnavailable
-from redbolt._engine.drivers import run
-from redbolt._holders.callers import calling_thread
-from redbolt._operations.queries import check_owned
+from redbolt._locks.holders.callers import calling_thread
+from redbolt._locks.redis.operations.queries import check_owned
+from redbolt._redis.engine.drivers import run
 from tests.support.actors import each_api
 from tests.support.all_nodes import run_on_all, wait_for_writes
 from tests.support.clients import SLACK, eventually, raw

@@ -8,7 +8,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, ReleaseUnconfirmed
-from redbolt.asyncio import multi
+from redbolt._locks.redis.types import multi_async as multi
 from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")

@@ -18,10 +18,10 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt._engine.listener import Listener
-from redbolt._redis.commands import QUEUE_JOIN
-from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS
+from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS
+from redbolt._redis.engine.listener import Listener
+from redbolt._redis.protocol.commands import QUEUE_JOIN
+from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED
 from tests.support import steps
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.deployments import FOREIGN_TOKEN, NAME, Deployment, command_calls, take_and_release

@@ -6,7 +6,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._engine import setup_faults
+from redbolt._redis.engine import setup_faults
 from redbolt.local import LocalNodes
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of

@@ -7,7 +7,7 @@ from pydantic import RedisDsn, SecretStr
 
 from redbolt import Node
 from redbolt._cli.commands import cli
-from redbolt.node import as_node
+from redbolt._redis.clients.node import as_node
 
 
 @pytest.mark.parametrize(

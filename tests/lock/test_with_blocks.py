@@ -15,7 +15,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, LockLost, LockNotOwned, ReleaseUnconfirmed
-from redbolt._waiting.turn_limits import LONG_TURN_NS
+from redbolt._locks.redis.waiting.turn_limits import LONG_TURN_NS
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.python_calls import python_calls

@@ -170,7 +170,7 @@ def test_lock_losses_fails_if_the_code_holds_no_lock(lock_losses) -> None:
 def test_lock_losses_skips_redis_py_lines_outside_site_packages(
     lock_losses, valkey: LocalNode, monkeypatch
 ) -> None:
-    monkeypatch.setattr("redbolt._lock_losses._LIBRARY_PATHS", (sysconfig.get_path("stdlib"),))
+    monkeypatch.setattr("redbolt._tools.lock_losses._LIBRARY_PATHS", (sysconfig.get_path("stdlib"),))
 
     def read() -> None:
         with redbolt.Lock(valkey.url, "lock:chairs"):

@@ -19,7 +19,7 @@ import redbolt.opentelemetry
 import redbolt.prometheus
 from redbolt import LockLost, monitoring
 from redbolt._base import events as _events
-from redbolt._operations.ownership import is_held_by_anybody
+from redbolt._locks.redis.operations.ownership import is_held_by_anybody
 from redbolt.local import LocalNode, LocalNodes
 from redbolt.monitoring import Event, Histogram, group_of, observe
 from tests.support.actors import Actor, Actors, actors_on_valkey

@@ -8,8 +8,8 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._operations import unconfirmed
-from redbolt._pure.maintenance import Maintenance
+from redbolt._locks.redis.operations import unconfirmed
+from redbolt._redis.pure.maintenance import Maintenance
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.actors import actors_on_valkey
 from tests.support.clients import eventually, raw
@@ -209,7 +209,7 @@ def test_an_interrupt_while_a_release_is_written_leaves_the_connections_usable(v
         with Interrupt() as dry_run:
             lock.release()
 
-    points = [point for point in dry_run.seen if "/_pure/" in point[0].co_filename]
+    points = [point for point in dry_run.seen if "/_redis/pure/" in point[0].co_filename]
     assert any(point[0].co_name == "_send_undos" for point in points)
     for point in points:
         assert lock.acquire(blocking_timeout=20), point

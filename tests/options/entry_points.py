@@ -13,11 +13,11 @@ import redbolt
 import redbolt.asyncio
 from redbolt._base.background import ForegroundThread
 from redbolt._base.redirects import redirects
-from redbolt._jobs.leader import LeaderBase
-from redbolt._lock.base import LockBase
-from redbolt._lock.script_base import ScriptBase
-from redbolt._sessions.base import SessionBase
-from redbolt.locker import Keys
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.types.locker import Keys
+from redbolt._locks.sessions.base import SessionBase
+from redbolt._services.jobs.leader import LeaderBase
+from redbolt._services.scripts.base import ScriptBase
 
 MODULES = [
     importlib.import_module(f"redbolt{api}{backend}")
@@ -147,7 +147,7 @@ class CallResult:
             stack.callback(redirects.remove, self.locks.append)
             stack.enter_context(mock.patch.object(SessionBase, "_init_holder_state", set_up))
             stack.enter_context(mock.patch.object(ForegroundThread, "start", _do_nothing))
-            stack.enter_context(mock.patch("redbolt.election.atexit", _NO_EXIT_HANDLERS))
+            stack.enter_context(mock.patch("redbolt._services.jobs.election.atexit", _NO_EXIT_HANDLERS))
             for api in (redbolt, redbolt.asyncio):
                 stack.enter_context(mock.patch.object(api.Lock, "transaction", _stop))
             self.result = asyncio.run(self._in_task(call)) if for_tasks else self._in_thread(call)

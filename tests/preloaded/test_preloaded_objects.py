@@ -53,14 +53,15 @@ IN_CI = {
 
 # Public names that need no row. Errors need none either.
 MODULES_WITHOUT_REQUESTS = {
-    "errors", "lease", "local", "monitoring", "node", "opentelemetry", "prometheus", "pytest_plugin", "retry",
+    "errors", "lease", "local", "monitoring", "opentelemetry", "prometheus", "pytest_plugin",
 }  # fmt: skip
 WITHOUT_REQUESTS = {
     "Admission", "Count", "EngineChoice", "Field", "Grant", "Holder", "Member", "Order", "engine",
-    "admin.Held", "admin.Result", "admin.Usage", "idempotency.Codec",
-    "locker.token_of", "sql.Lost", "zookeeper.Lost",
+    "admin.Held", "admin.Result", "admin.Usage",
+    "sql.Lost", "zookeeper.Lost",
+    "Lease", "Lost", "Node", "Retry",
 }  # fmt: skip
-USED_BY_ROWS = {"connect", "sql.connect", "zookeeper.connect", "locker.Keys", "jobs.job_lock"}
+USED_BY_ROWS = {"connect", "sql.connect", "zookeeper.connect"}
 FOR_SHUTDOWN = {"close", "zookeeper.close"}
 FOR_ASYNCIO = {"compat.redis_py.AsyncLock"}
 

@@ -16,7 +16,7 @@ import valkey
 
 import redbolt
 from redbolt import Lock, LockError, Node, RedLock, SetupError
-from redbolt._engine import engine_for
+from redbolt._redis.engine import engine_for
 from redbolt.local import LocalNode
 from tests.support.clients import UserDefinedConnection, raw
 from tests.support.requests import by_command

@@ -19,7 +19,7 @@ import yaml
 
 import redbolt
 import redbolt.zookeeper
-from redbolt._local.server_program import find_server, server_environment
+from redbolt._tools.local.server_program import find_server, server_environment
 from tests.support.clients import eventually, raw
 from tests.support.ports import free_port
 from tests.support.zookeeper import require, start_server

@@ -4,7 +4,7 @@ import re
 
 from tests.support.docs import ROOT
 
-PURE = "src/redbolt/_pure/"
+PURE = "src/redbolt/_redis/pure/"
 CORE = "_core/"
 SOURCES = (f"{PURE}*.py", f"{CORE}*.pyx", f"{CORE}*.pxi", f"{CORE}*.pxd", f"{CORE}*.h")
 HEADER = re.compile(r'""".*?"""|/\*.*?\*/|(?:#[^\n]*\n)+', re.DOTALL)

@@ -19,7 +19,7 @@ import redbolt
 from tests.support.docs import ROOT
 
 SOURCES = Path(redbolt.__file__).parent
-PURE = "redbolt._pure"
+PURE = "redbolt._redis.pure"
 LAYERS = [
     "_base",
     "_redis",
@@ -128,8 +128,8 @@ def test_core_imports_higher_layers_only_lazily_and_only_where_listed() -> None:
 @pytest.mark.parametrize(
     ("cython", "expected"),
     [
-        ("from redbolt._redis import commands\nimport os\nfrom data cimport *", []),
-        ("import redbolt._lock.base as base  # why", [("_lock", False)]),
+        ("from redbolt._redis.protocol import commands\nimport os\nfrom data cimport *", []),
+        ("import redbolt._locks.redis.base.base as base  # why", [("_lock", False)]),
         ("cdef f():\n    from redbolt import (\n        node,\n        lease,\n    )", [("lease", True)]),
     ],
 )
@@ -152,11 +152,19 @@ def test_there_is_no_import_cycle(graph) -> None:
 @pytest.mark.parametrize(
     ("package", "source", "expected"),
     [
-        ("redbolt", "def f():\n    import redbolt.lock", ["redbolt.lock"]),
-        ("redbolt", "from . import lock", ["redbolt.lock"]),
-        ("redbolt", "if TYPE_CHECKING:\n    from redbolt._pure import pool", []),
-        ("redbolt", "if TYPE_CHECKING:\n    pass\nelse:\n    import redbolt.lock", ["redbolt.lock"]),
-        (PURE, "def f():\n    from redbolt._pure import pool", ["redbolt._pure.pool"]),
+        (
+            "redbolt",
+            "def f():\n    import redbolt._locks.redis.types.lock",
+            ["redbolt._locks.redis.types.lock"],
+        ),
+        ("redbolt", "from . import lock", ["redbolt._locks.redis.types.lock"]),
+        ("redbolt", "if TYPE_CHECKING:\n    from redbolt._redis.pure import pool", []),
+        (
+            "redbolt",
+            "if TYPE_CHECKING:\n    pass\nelse:\n    import redbolt._locks.redis.types.lock",
+            ["redbolt._locks.redis.types.lock"],
+        ),
+        (PURE, "def f():\n    from redbolt._redis.pure import pool", ["redbolt._redis.pure.pool"]),
     ],
 )
 def test_import_scanner_includes_local_imports_but_not_type_checking_imports(

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import redbolt
-from redbolt._engine.choice import load
+from redbolt._redis.engine.choice import load
 from tests import installed
 
 ROOT = Path(__file__).parents[2]

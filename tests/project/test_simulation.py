@@ -58,7 +58,9 @@ def test_a_simulation_depends_only_on_its_seed() -> None:
 @pytest.mark.slow
 def test_a_simulation_ignores_the_wall_clock(monkeypatch) -> None:
     outcome = simulate_hot_lock(3)
-    monkeypatch.setattr("redbolt._operations.contended_fast_path.time", itertools.count().__next__)
+    monkeypatch.setattr(
+        "redbolt._locks.redis.operations.contended_fast_path.time", itertools.count().__next__
+    )
     assert simulate_hot_lock(3) == outcome
 
 

@@ -9,7 +9,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._pure.connection import Connection
+from redbolt._redis.pure.connection import Connection
 from redbolt.local import LocalCluster
 from tests.replicas.calls import LEASE
 from tests.support.client_limit import client_limit

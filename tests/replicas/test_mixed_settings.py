@@ -6,7 +6,7 @@ from itertools import permutations
 import pytest
 
 import redbolt
-from redbolt._lock.attributes import remade
+from redbolt._locks.redis.base.attributes import remade
 from tests.replicas.calls import LEASE, module_of, write_in_transaction
 
 pytestmark = pytest.mark.heavy

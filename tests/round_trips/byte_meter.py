@@ -4,9 +4,9 @@ import hashlib
 from collections import Counter, defaultdict, deque
 from functools import cache
 
-from redbolt._lock.permits import _TOTAL_SCRIPT
-from redbolt._redis.command_definition import _LUA_DIRECTORY, ALLOW_UNDECLARED_KEYS, source_of
-from redbolt._stock.exactly_once import _READ_RECEIPT
+from redbolt._locks.redis.types.semaphore_base import _TOTAL_SCRIPT
+from redbolt._redis.protocol.command_definition import _LUA_DIRECTORY, ALLOW_UNDECLARED_KEYS, source_of
+from redbolt._services.stock.exactly_once import _READ_RECEIPT
 from tests.support import resp
 from tests.support.proxy import FaultProxy
 

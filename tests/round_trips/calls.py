@@ -1,7 +1,7 @@
 """For each Redis row of the table in ``docs/round-trips.md``, a function that makes its calls."""
 
 import redbolt
-from redbolt._operations import unconfirmed
+from redbolt._locks.redis.operations import unconfirmed
 from tests.support.clients import eventually
 
 from .worker import LEASE, new_name

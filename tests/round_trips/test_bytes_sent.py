@@ -5,7 +5,7 @@ from itertools import product
 
 import pytest
 
-from redbolt._redis.command_definition import source_of
+from redbolt._redis.protocol.command_definition import source_of
 from tests.conftest import ENGINE_KINDS
 from tests.support import resp
 from tests.support.actors import APIS

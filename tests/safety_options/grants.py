@@ -92,7 +92,7 @@ def behind_a_commit(scene):
 def in_a_hot_queue(scene):
     """The caller is next in the queue of a busy lock, where a thread may pipeline its acquire."""
     patch = scene.enter_context(pytest.MonkeyPatch.context())
-    patch.setattr("redbolt._waiting.queue.HOT_NS", 60 * 10**9)
+    patch.setattr("redbolt._locks.redis.waiting.queue.HOT_NS", 60 * 10**9)
     front = scene.enter_context(QueueFront(scene.option.primary.url, scene.option.key))
     earlier, caller = scene.lock(plain=True), scene.actors.new()
     for _ in range(2):

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 from redbolt import LockError
+from redbolt._locks.holders.lease import Lease
 from redbolt.asyncio import Lock
-from redbolt.lease import Lease
 
 from .loop import ITERATION_NS
 from .mutual_exclusion import MutualExclusion

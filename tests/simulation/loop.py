@@ -17,13 +17,14 @@ from typing import Any
 from unittest import mock
 
 import redbolt
-from redbolt import retry
 from redbolt._base import clock as _clock
-from redbolt._base import greenlets
+from redbolt._base import greenlets, retry
 from redbolt._base import process as _process
-from redbolt._engine import event_loop, loop_state, registry
-from redbolt._operations import contended_fast_path
-from redbolt._pure import (
+from redbolt._locks.redis.operations import contended_fast_path
+from redbolt._locks.redis.transaction import lifecycle
+from redbolt._locks.redis.waiting import outage
+from redbolt._redis.engine import event_loop, loop_state, registry
+from redbolt._redis.pure import (
     batching_connection,
     connection,
     connection_opener,
@@ -36,8 +37,6 @@ from redbolt._pure import (
     pool,
     watchdog,
 )
-from redbolt._transaction import lifecycle
-from redbolt._waiting import outage
 
 from .sockets import sockets
 from .world import Violation, World

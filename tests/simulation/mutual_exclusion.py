@@ -23,12 +23,12 @@ from typing import Any
 from unittest import mock
 
 from redbolt import LockError, NodesUnavailable
-from redbolt._operations import unconfirmed
-from redbolt._waiting import yielding
-from redbolt._waiting.server_queue import Ticket
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations import unconfirmed
+from redbolt._locks.redis.waiting import yielding
+from redbolt._locks.redis.waiting.server_queue import Ticket
+from redbolt._redis.clients.node import Node
 from redbolt.asyncio import Lock, RedLock
-from redbolt.lease import Lease
-from redbolt.node import Node
 
 from .commands import Commands
 from .scenario import NODE_TIMEOUT, Outcome, Simulation

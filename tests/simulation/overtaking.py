@@ -16,9 +16,9 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 import redbolt.asyncio
-from redbolt._waiting.queue import Queue
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._redis.clients.node import Node
 from redbolt.asyncio import Lock, RedLock, ReentrantLock
-from redbolt.node import Node
 
 from .scenario import NODE_TIMEOUT, Outcome, Simulation
 from .world import MS, Server, Violation

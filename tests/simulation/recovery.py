@@ -21,6 +21,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from redbolt import LockError
+from redbolt._locks.holders.lease import Lease
+from redbolt._redis.clients.node import Node
 from redbolt.asyncio import (
     FairLock,
     FencedLock,
@@ -32,8 +34,6 @@ from redbolt.asyncio import (
     ReentrantRedLock,
     Semaphore,
 )
-from redbolt.lease import Lease
-from redbolt.node import Node
 
 from .mutual_exclusion import NAME, unconfirmed_releases
 from .scenario import FAULTS, Outcome, Simulation

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from redbolt import LockError, LockNotOwned, Node, NodesUnavailable
-from redbolt._operations import force_unlock
+from redbolt._locks.redis.operations import force_unlock
 from redbolt.asyncio import RedLock, ReentrantRedLock
 
 from .mutual_exclusion import NAME

@@ -35,9 +35,9 @@ from redbolt import (
     ReleaseUnconfirmed,
     TransactionError,
 )
-from redbolt._transaction.transaction import Transaction
+from redbolt._locks.redis.transaction.transaction import Transaction
+from redbolt._redis.clients.node import Node
 from redbolt.asyncio import Lock
-from redbolt.node import Node
 
 from .commands import NEVER_MS, Commands
 from .scenario import NODE_TIMEOUT, Outcome, Simulation

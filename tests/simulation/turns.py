@@ -21,8 +21,8 @@ from functools import partial
 
 import redbolt.asyncio
 from redbolt._base.clock import NEVER
+from redbolt._redis.clients.node import Node
 from redbolt.asyncio import Lock, RedLock
-from redbolt.node import Node
 
 from .commands import Commands, ErrorReply
 from .hot_lock import FOREIGN, NAME, QUEUE, force_pipelined_acquire, run_while_awake, set_event

@@ -2,8 +2,8 @@
 
 import pytest
 
-from redbolt._sql import database as databases
-from redbolt._sql import row, table
+from redbolt._locks.sql import database as databases
+from redbolt._locks.sql import row, table
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.proxy import FaultProxy
 from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401

@@ -76,6 +76,6 @@ def main(network):
 
 
 # Disable sweeps, since the clock must not jump while a background statement runs.
-redbolt._sql.row._SWEEP_EVERY = 1 << 63
+redbolt._locks.sql.row._SWEEP_EVERY = 1 << 63
 with Network() as shared:
     main(shared)

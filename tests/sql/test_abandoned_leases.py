@@ -6,8 +6,8 @@ On MySQL a second removal would lock the row, and so refuse a non-blocking acqui
 import pytest
 
 import redbolt
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.row import RowGrant
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.row import RowGrant
 from redbolt.sql import Lock
 from tests.sql.helpers import TIMEOUT
 from tests.support.clients import eventually

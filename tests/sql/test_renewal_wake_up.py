@@ -14,7 +14,7 @@ import redbolt
 import redbolt.sql
 from redbolt._base import greenlets
 from redbolt._base.monotonic_event import MonotonicEvent
-from redbolt._sql.database import _databases
+from redbolt._locks.sql.database import _databases
 from tests.support.clients import eventually
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="counting descriptors needs /proc")

@@ -11,10 +11,10 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable, SetupError
 from redbolt._base.clock import now_ns
-from redbolt._sql import row
-from redbolt._sql.dialect import Conflict
-from redbolt._sql.mysql import STATEMENTS
-from redbolt._sql.mysql.errors import translate_error
+from redbolt._locks.sql import row
+from redbolt._locks.sql.dialect import Conflict
+from redbolt._locks.sql.mysql import STATEMENTS
+from redbolt._locks.sql.mysql.errors import translate_error
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.databases import MariaDB, PostgreSQL

@@ -16,8 +16,8 @@ import redbolt
 import redbolt.asyncio.sql
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, admin
 from redbolt._cli.commands import cli
-from redbolt._sql import database as databases
-from redbolt._sql import row
+from redbolt._locks.sql import database as databases
+from redbolt._locks.sql import row
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check

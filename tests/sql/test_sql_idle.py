@@ -89,7 +89,7 @@ def test_call_connection_is_checked_once_after_the_renewal_connection_is_reset(d
 def test_no_statement_is_sent_on_a_connection_that_the_server_closed(database, clock, monkeypatch):
     lock = lock_with_idle_connection(database.url)
     # With this backoff, a call times out unless its first try succeeds.
-    monkeypatch.setattr("redbolt._sql.row._BACKOFF_NS", 60 * 10**9)
+    monkeypatch.setattr("redbolt._locks.sql.row._BACKOFF_NS", 60 * 10**9)
     for call, result in (lock.locked, False), (lock.acquire, True), (lock.release, None):
         database.end_sessions()
         eventually(lambda: not database.sessions(), 20)

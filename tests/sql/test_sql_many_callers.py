@@ -10,8 +10,8 @@ import pytest
 import redbolt.asyncio.sql
 from redbolt import LockError, NodesUnavailable
 from redbolt._base.clock import now_ns
-from redbolt._sql.database import Database
-from redbolt._sql.priority_lock import PriorityLock, Purpose
+from redbolt._locks.sql.database import Database
+from redbolt._locks.sql.priority_lock import PriorityLock, Purpose
 from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.many_tasks import ManyTasks

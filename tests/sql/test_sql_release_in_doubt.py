@@ -7,8 +7,8 @@ import pytest
 
 import redbolt.asyncio.sql
 from redbolt import ReleaseUnconfirmed
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.row import RowGrant
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.row import RowGrant
 from redbolt.sql import Lock
 from tests.support.event_loops import eventually_async, run
 

@@ -9,9 +9,9 @@ import pytest
 import redbolt
 import redbolt.asyncio.sql
 from redbolt import NodesUnavailable, SetupError
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.address import Address
-from redbolt._sql.row import RowGrant
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.address import Address
+from redbolt._locks.sql.row import RowGrant
 from redbolt.sql import Lock
 from tests.sql.idle_time import stay_idle
 from tests.support.clients import eventually

@@ -13,7 +13,7 @@ import pytest
 import redbolt.asyncio.sql
 from redbolt import LockError, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._base.clock import now_ns
-from redbolt._sql.postgresql.connection import Connection
+from redbolt._locks.sql.postgresql.connection import Connection
 from redbolt.sql import Lock
 from tests.support import forked
 from tests.support.clients import eventually

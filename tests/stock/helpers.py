@@ -4,7 +4,7 @@ import pytest
 import redis
 
 from redbolt._base.evictions import eviction_check_for
-from redbolt._stock.history import history_for
+from redbolt._services.stock.history import history_for
 from tests.support.clients import eventually
 
 HOLDS_KEY = "redbolt_stock:{stock:}:holds"

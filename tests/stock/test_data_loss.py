@@ -13,8 +13,8 @@ import pytest
 import redbolt
 from redbolt import OutcomeUnknown, OutOfStock, SetupError
 from redbolt._base import events
-from redbolt._stock import history, profile
-from redbolt._stock.exactly_once import idle_producer_ids
+from redbolt._services.stock import history, profile
+from redbolt._services.stock.exactly_once import idle_producer_ids
 from redbolt.local import LocalNodes, isolated_locks
 from tests.stock.helpers import assert_raises, in_new_process
 from tests.support.actors import each_api

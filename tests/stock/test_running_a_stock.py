@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 import pytest
 
 import redbolt
-from redbolt._stock import changes
+from redbolt._services.stock import changes
 from redbolt.local import LocalNodes
 from tests.support.clients import raw
 from tests.support.docs import blocks

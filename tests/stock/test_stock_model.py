@@ -8,7 +8,7 @@ import pytest
 
 import redbolt
 from redbolt import OrderEnded, OrderMismatch
-from redbolt._stock import profile
+from redbolt._services.stock import profile
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor

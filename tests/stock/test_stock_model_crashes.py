@@ -7,7 +7,7 @@ import random
 import pytest
 
 from redbolt import SetupError
-from redbolt._stock.exactly_once import idle_producer_ids
+from redbolt._services.stock.exactly_once import idle_producer_ids
 from tests.support.data_loss import Snapshot
 from tests.support.stock_model import Model, RandomCalls, outcome
 

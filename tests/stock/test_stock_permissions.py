@@ -58,7 +58,7 @@ def run_all_calls(node, stock, names):
     stock.reserve({"seat 00": 5}, id="left", ttl=0.001)
     eventually(lambda: stock.available("seat 00") == 1000)
     assert stock.take({"seat 00": 1}) == {"seat 00": 999}
-    assert stock.counts(["seat 00"]) == {"seat 00": redbolt.stock.Count(999, 0)}
+    assert stock.counts(["seat 00"]) == {"seat 00": redbolt.Count(999, 0)}
     assert stock.order("other") in stock.reservations("chair")
 
 

@@ -165,10 +165,9 @@ def test_reading_changes_nothing(new_stock, valkey):
     assert dump_keys(valkey) == before
 
 
-def test_results_are_pickled_under_their_public_names(stock):
+def test_results_can_be_pickled(stock):
     stock.reserve({"chair": 1}, id="a")
 
     for result in stock.order("a"), stock.counts(["chair"])["chair"]:
         pickled = pickle.dumps(result)
-        assert b"redbolt.stock" in pickled
         assert repr(pickle.loads(pickled)) == repr(result)

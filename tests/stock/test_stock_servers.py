@@ -6,10 +6,10 @@ import pytest
 
 import redbolt
 from redbolt import NodesUnavailable, OutcomeUnknown, OutOfStock
-from redbolt._engine.slot_engine import SlotEngine
-from redbolt._lock import script_calls
+from redbolt._redis.engine.slot_engine import SlotEngine
+from redbolt._services.scripts import calls as script_calls
+from redbolt._services.stock.stock import Count
 from redbolt.local import LocalCluster
-from redbolt.stock import Count
 from tests.clients.test_cluster import SlotMove
 from tests.stock.write_calls import (
     LARGE_CART,

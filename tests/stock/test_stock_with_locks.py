@@ -8,8 +8,8 @@ import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt._jobs.mistyped_fields import warn_of_missing_field
-from redbolt._stock import changes, profile
+from redbolt._services.names.mistyped_fields import warn_of_missing_field
+from redbolt._services.stock import changes, profile
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground

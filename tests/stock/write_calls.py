@@ -6,7 +6,7 @@ from typing import NamedTuple
 import pytest
 
 import redbolt
-from redbolt._stock import profile
+from redbolt._services.stock import profile
 from tests.support.clients import raw
 
 LARGE_CART = {f"seat {number:02}": 1 for number in range(60)}

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 from functools import cached_property
 
-from redbolt._local.clients import send_command
+from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster, LocalNodes
 
 from .clients import eventually

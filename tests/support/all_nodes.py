@@ -4,7 +4,7 @@ import asyncio
 import time
 
 from redbolt import Node
-from redbolt._engine.registry import engines
+from redbolt._redis.engine.registry import engines
 
 from .clients import SLACK, raw
 

@@ -1,8 +1,8 @@
 """Books and withdraws `RateLimiter` time slots as a process's first waiter does, but without sleeping."""
 
-from redbolt._engine.drivers import run
-from redbolt._limiter.keys import claim_key
-from redbolt._limiter.requests import Requests
+from redbolt._redis.engine.drivers import run
+from redbolt._services.limiter.keys import claim_key
+from redbolt._services.limiter.requests import Requests
 
 
 def _send(limiter, demand, *arguments):

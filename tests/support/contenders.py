@@ -3,8 +3,8 @@
 from contextlib import ExitStack
 
 import redbolt
-from redbolt._waiting import server_queue
-from redbolt._waiting.server_queue import keys_of_queue
+from redbolt._locks.redis.waiting import server_queue
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue
 
 from .actors import Actor
 from .clients import SLACK, eventually, raw

@@ -8,8 +8,8 @@ import pytest
 import redis
 
 from redbolt._base.clock import NEVER
-from redbolt._redis.commands import QUEUE_JOIN
-from redbolt._waiting.crowds import Crowd
+from redbolt._locks.redis.waiting.crowds import Crowd
+from redbolt._redis.protocol.commands import QUEUE_JOIN
 from tests.support.clients import SLACK, eventually, raw
 
 # The stretched limits, in seconds. Tests pass them by moving the clock.
@@ -23,10 +23,10 @@ TIMEOUT = 10 * SLACK
 
 SECOND_NS = 10**9
 STRETCHED_LIMITS = {
-    "redbolt._waiting.crowds._MAX_RACE_INTERVAL_NS": RACE_INTERVAL * SECOND_NS,
-    "redbolt._waiting.crowds._CROWD_TTL_NS": CROWD_TTL * SECOND_NS,
-    "redbolt._waiting.crowds._MAX_IGNORE_NS": MAX_IGNORE * SECOND_NS,
-    "redbolt._engine.listener._MAX_SILENCE_NS": LONG * SECOND_NS,
+    "redbolt._locks.redis.waiting.crowds._MAX_RACE_INTERVAL_NS": RACE_INTERVAL * SECOND_NS,
+    "redbolt._locks.redis.waiting.crowds._CROWD_TTL_NS": CROWD_TTL * SECOND_NS,
+    "redbolt._locks.redis.waiting.crowds._MAX_IGNORE_NS": MAX_IGNORE * SECOND_NS,
+    "redbolt._redis.engine.listener._MAX_SILENCE_NS": LONG * SECOND_NS,
     "redbolt.compat.redis_py._queue_entry._ENTRY_TTL_MS": b"%d" % (LONG * 1000),
 }
 CREDENTIALS = {"username": "app", "password": "secret"}

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Event, Settings, Votes
-from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
-from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._redis.commands import ACQUIRE, Command
-from redbolt._redis.quorum import drift_ns
+from redbolt._redis.engine import Engine, Event, Settings, Votes
+from redbolt._redis.engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._redis.engine.thread_tracker import ThreadTracker
+from redbolt._redis.protocol.commands import ACQUIRE, Command
+from redbolt._redis.protocol.quorum import drift_ns
 
 from .clients import SLACK, HasAddress, raw
 from .requests import KEY, TOKEN, by_command

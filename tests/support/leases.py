@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 from redbolt._base import clock as _clock
 from redbolt._base.clock import NEVER
-from redbolt._engine import Engine, Renewal, Settings, Votes, WakeEvent
-from redbolt._redis.commands import ACQUIRE, EXTEND, Command
-from redbolt._redis.quorum import GRANTED, drift_ns
+from redbolt._redis.engine import Engine, Renewal, Settings, Votes, WakeEvent
+from redbolt._redis.protocol.commands import ACQUIRE, EXTEND, Command
+from redbolt._redis.protocol.quorum import GRANTED, drift_ns
 from tests.support.requests import Grant
 
 from .all_nodes import run_on_all

@@ -4,7 +4,8 @@ with OldProcess() as old:
     stock = old.create("redbolt.Stock", url)
     stock.add({"chair": 2})
 
-Arguments, results and errors travel as pickles. The process makes one call at a time, all in one thread.
+Arguments, results and errors travel as pickles, so arguments must not be redbolt's objects. The process makes
+one call at a time, all in one thread.
 """
 
 import pkgutil
@@ -42,6 +43,10 @@ class OldProcess:
         """Create an instance of the class with this dotted path in the process, and return a proxy for it."""
         return _Remote(self._ask, self._ask("create", path, *arguments, **options))
 
+    def fetch(self, remote):
+        """Return a copy of the object behind a proxy, which the process pickles."""
+        return self._ask("fetch", remote._number)
+
     def _ask(self, operation, /, *arguments, **options):
         self._connection.send((operation, arguments, options))
         if not self._connection.poll(CALL_TIMEOUT):
@@ -77,6 +82,9 @@ class _Objects:
     def create(self, path, /, *arguments, **options):
         self._objects.append(pkgutil.resolve_name(path)(*arguments, **options))
         return len(self._objects) - 1
+
+    def fetch(self, number):
+        return self._objects[number]
 
     def read(self, number, name):
         return getattr(self._objects[number], name)

@@ -4,8 +4,8 @@ acquire.
 
 import redis
 
-from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._waiting.server_queue import keys_of_queue, wake_up_keys_of
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue, wake_up_keys_of
+from redbolt._redis.protocol.commands import QUEUE_LEAVE
 from tests.support.clients import eventually
 
 CHANNEL = "redbolt_mailbox:f0"

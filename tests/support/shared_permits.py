@@ -19,7 +19,7 @@ from functools import partial
 import pytest
 
 from redbolt import LockNotOwned
-from redbolt._holders import permits as permit_choice
+from redbolt._locks.holders import permits as permit_choice
 
 from .clients import SLACK
 

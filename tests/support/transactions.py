@@ -10,8 +10,8 @@ from typing import Any
 
 import redbolt
 import redbolt.asyncio
-from redbolt._redis.packing import pack_arguments
-from redbolt._transaction.script import Script
+from redbolt._locks.redis.transaction.script import Script
+from redbolt._redis.protocol.packing import pack_arguments
 from redbolt.local import LocalNode
 
 from .async_in_thread import LoopThread

@@ -10,7 +10,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import Field, LockLost, Member, TransactionError
-from redbolt._transaction.batch import Run
+from redbolt._locks.redis.transaction.batch import Run
 from tests.support.clients import eventually, raw
 from tests.support.deployments import command_calls
 from tests.support.transactions import NAME, GuardedData, SoldOut, TransactionQueue, batch_outcomes, sell

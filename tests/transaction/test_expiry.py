@@ -6,7 +6,7 @@ import pytest
 import redis
 
 from redbolt import Field, Member, TransactionConflict
-from redbolt._transaction.commands import may_create_without_ttl
+from redbolt._locks.redis.transaction.commands import may_create_without_ttl
 from tests.support.transactions import as_acl_user, in_thread_or_task
 
 FIELD = Field("key", "f")

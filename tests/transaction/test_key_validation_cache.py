@@ -6,9 +6,9 @@ import pytest
 from redis.crc import key_slot
 
 import redbolt
-from redbolt._redis.packing import pack_arguments, pack_command
-from redbolt._transaction import call
-from redbolt._transaction.keys import DataKeys
+from redbolt._locks.redis.transaction import call
+from redbolt._locks.redis.transaction.keys import DataKeys
+from redbolt._redis.protocol.packing import pack_arguments, pack_command
 from redbolt.local import LocalCluster
 from tests.support.transactions import in_thread_or_task
 

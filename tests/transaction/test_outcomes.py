@@ -9,11 +9,11 @@ import pytest
 
 from redbolt import ReleaseUnconfirmed, SetupError
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Sleep
-from redbolt._redis.quorum import GRANTED, UNDECIDED
-from redbolt._transaction import commit
-from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
-from redbolt.lease import State
+from redbolt._locks.holders.lease import State
+from redbolt._locks.redis.transaction import commit
+from redbolt._locks.redis.transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
+from redbolt._redis.engine.drivers import Sleep
+from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED
 from tests.support.clients import eventually
 from tests.support.requests import InBackground
 from tests.support.transactions import (

@@ -28,7 +28,7 @@ def test_update_by_the_holder_raises_instead_of_queueing(queue, monkeypatch):
     with queue.data.lock(timeout=None) as lock:
         ahead = queue.update(count, "n")
         monkeypatch.setattr(
-            "redbolt._operations.acquire.WaitLoop",
+            "redbolt._locks.redis.operations.acquire.WaitLoop",
             lambda *_, **__: pytest.fail("the holder's update began to wait"),
         )
         with pytest.raises(LockError, match="this caller already holds"):

@@ -6,7 +6,7 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt._base.log import warn_once
-from redbolt._clients.key_names import KeyForm, check_data_key
+from redbolt._redis.clients.key_names import KeyForm, check_data_key
 from tests.support.transactions import in_thread_or_task
 
 

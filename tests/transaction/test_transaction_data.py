@@ -9,7 +9,7 @@ import pytest
 
 import redbolt
 from redbolt import LockError, TransactionError
-from redbolt._transaction.changes import Changes
+from redbolt._locks.redis.transaction.changes import Changes
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import raw
 from tests.support.deployments import command_calls

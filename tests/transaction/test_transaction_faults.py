@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._transaction.changes import Changes
+from redbolt._locks.redis.transaction.changes import Changes
 from redbolt.local import LocalNode
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
@@ -119,7 +119,7 @@ def test_commit_raises_release_unconfirmed_if_the_server_stays_down(
     data: GuardedData, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "redbolt._transaction.commit._UNKNOWN_OUTCOME_TIMEOUT_NS", int(2 * NODE_TIMEOUT * 1e9)
+        "redbolt._locks.redis.transaction.commit._UNKNOWN_OUTCOME_TIMEOUT_NS", int(2 * NODE_TIMEOUT * 1e9)
     )
 
     @in_thread_or_task

@@ -60,8 +60,8 @@ def interrupt_points(call: Callable[[], object], engine_samples: int = 40) -> li
     for _ in range(2):  # the first run also fills caches and loads scripts
         with Interrupt() as tracer:
             call()
-    outside = [point for point in tracer.seen if "_pure" not in point[0].co_filename]
-    inside = [point for point in tracer.seen if "_pure" in point[0].co_filename]
+    outside = [point for point in tracer.seen if "/_redis/pure/" not in point[0].co_filename]
+    inside = [point for point in tracer.seen if "/_redis/pure/" in point[0].co_filename]
     assert len(outside) > 20
     exits = [point for point in outside if point[0].co_name == "__exit__"][:1]
     return exits + sample_points(outside) + inside[:: max(1, len(inside) // engine_samples)]
@@ -112,7 +112,7 @@ def trace_points(use: Callable[[], None]) -> list[Instruction]:
     """Run ``use`` once, and return the instructions at which it can be interrupted."""
     with Interrupt() as tracer:
         use()
-    return [point for point in tracer.seen if "_pure" not in point[0].co_filename]
+    return [point for point in tracer.seen if "/_redis/pure/" not in point[0].co_filename]
 
 
 @pytest.mark.slow
@@ -224,7 +224,7 @@ def test_interrupted_waiting_update_leaves_the_queue_and_frees_the_lock(threads,
     def trace(use):
         with Interrupt() as tracer:
             use()
-        seen.update(point for point in tracer.seen if "_pure" not in point[0].co_filename)
+        seen.update(point for point in tracer.seen if "/_redis/pure/" not in point[0].co_filename)
 
     follow("first", trace)
     follow("second", trace)

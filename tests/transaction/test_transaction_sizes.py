@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import redbolt
-from redbolt._engine.event_loop import loop_engine
-from redbolt._idempotent.runs import record_key
-from redbolt._redis.commands import EXISTS
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.engine.event_loop import loop_engine
+from redbolt._redis.protocol.commands import EXISTS
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._services.idempotent.runs import record_key
 from tests.support.clients import eventually
 from tests.support.deployments import command_calls
 from tests.support.event_loops import run

@@ -5,8 +5,8 @@ import redis
 
 import redbolt
 from redbolt import SetupError, TransactionError
-from redbolt._transaction import key_positions
-from redbolt._transaction.key_positions import has_known_keys, keys_of
+from redbolt._locks.redis.transaction import key_positions
+from redbolt._locks.redis.transaction.key_positions import has_known_keys, keys_of
 from tests.support.clients import LONG_NODE_TIMEOUT, raw
 from tests.support.transactions import as_acl_user, in_thread_or_task
 

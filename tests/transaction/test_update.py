@@ -9,7 +9,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import Field, LockLost, LockTimeout, Member, TransactionConflict, TransactionError
-from redbolt._transaction.update import MAX_BATCH, MAX_RUNS
+from redbolt._locks.redis.transaction.update import MAX_BATCH, MAX_RUNS
 from tests.support.clients import raw
 from tests.support.deployments import command_calls
 from tests.support.proxy import FaultProxy

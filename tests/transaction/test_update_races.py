@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from redbolt import LockLost
-from redbolt._waiting.queue import Queue
+from redbolt._locks.redis.waiting.queue import Queue
 from tests.support.transactions import NAME
 
 

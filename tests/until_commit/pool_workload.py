@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import redbolt
 import redbolt.asyncio.sqlalchemy
-from redbolt._holders.call_drivers import await_calls, run_calls
+from redbolt._locks.holders.call_drivers import await_calls, run_calls
 
 BUYERS, PAGE_VIEWS = 40, 6
 QUERY = sa.text("SELECT 1")

@@ -11,8 +11,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 import redbolt
-from redbolt._until_commit import pools
-from redbolt._until_commit.commits import await_result
+from redbolt._services.until_commit import pools
+from redbolt._services.until_commit.commits import await_result
 from redbolt.sqlalchemy import hold_until_commit
 from tests.support.clients import eventually, raw
 from tests.support.databases import PgBouncer, PostgreSQL

@@ -15,8 +15,8 @@ from sqlalchemy.orm import Session
 
 import redbolt
 import redbolt.asyncio.sqlalchemy
-from redbolt._until_commit import pools
-from redbolt._until_commit.connection_reservation import Reservation
+from redbolt._services.until_commit import pools
+from redbolt._services.until_commit.connection_reservation import Reservation
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.until_commit.sessions import Order

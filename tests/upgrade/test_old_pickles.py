@@ -1,7 +1,9 @@
 """Objects that earlier releases have pickled still load, and work beside new ones."""
 
 import asyncio
+import json
 import pickle
+import pkgutil
 import subprocess
 import sys
 
@@ -12,6 +14,7 @@ import redbolt
 import redbolt.asyncio
 import redbolt.zookeeper
 from redbolt.local import LocalCluster, LocalSentinels
+from tests.support import old_release
 from tests.support.clients import raw
 from tests.support.event_loops import awaited
 from tests.support.tls import Certificate, TlsProxy
@@ -262,6 +265,22 @@ def test_pickle_with_a_moved_module_loads_before_redbolt_is_imported():
     assert b"redbolt._lock.holder_info" in data
     program = "import pickle, sys; print(type(pickle.load(sys.stdin.buffer)).__name__)"
     assert subprocess.check_output([sys.executable, "-c", program], input=data).strip() == b"Holder"
+
+
+PICKLE_BY_NAME = """
+import pickle, pkgutil, sys
+pickle.dump({name: pickle.dumps(pkgutil.resolve_name(name)) for name in sys.argv[1:]}, sys.stdout.buffer)
+"""
+
+
+@pytest.mark.optional  # needs git
+def test_each_documented_class_and_function_of_the_last_release_is_loaded():
+    surface = json.loads((old_release.ROOT / "tests/upgrade/surface/last.json").read_text())
+    names = [name for name in surface["objects"] if "pytest_plugin" not in name and "(" not in name]
+
+    pickles = pickle.loads(old_release.run("-c", PICKLE_BY_NAME, *names))
+
+    assert [name for name in names if pickle.loads(pickles[name]) != pkgutil.resolve_name(name)] == []
 
 
 def test_error_of_a_full_server_is_loaded():

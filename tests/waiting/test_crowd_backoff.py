@@ -7,8 +7,8 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import NEVER
-from redbolt._waiting import crowds
-from redbolt._waiting.crowds import Crowd, RaceCounter, max_ignore_ns
+from redbolt._locks.redis.waiting import crowds
+from redbolt._locks.redis.waiting.crowds import Crowd, RaceCounter, max_ignore_ns
 from tests.support.actors import each_api
 from tests.support.clients import eventually
 from tests.support.crowds import (
@@ -109,7 +109,7 @@ def test_jitter_shortens_a_backoff_by_at_most_a_quarter(crowd, monkeypatch):
 @pytest.fixture
 def locks(actors, valkey, clock, stretched_limits, monkeypatch):
     """Creates locks for that user, and starts their acquires. No change looks like a renewal."""
-    monkeypatch.setattr("redbolt._waiting.key_watch._MIN_RENEWAL_INTERVAL_NS", LONG * SECOND_NS)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.key_watch._MIN_RENEWAL_INTERVAL_NS", LONG * SECOND_NS)
     add_user(valkey, "~*")
     url = f"redis://app:secret@{valkey.host}:{valkey.port}"
     module = redbolt if actors.api == "threads" else redbolt.asyncio
@@ -130,7 +130,7 @@ def locks(actors, valkey, clock, stretched_limits, monkeypatch):
 @pytest.fixture
 def rare_polls(monkeypatch):
     """A waiter does not poll during its backoff."""
-    monkeypatch.setattr("redbolt._waiting.wait_loop._CROWD_POLL_NS", LONG * SECOND_NS)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.wait_loop._CROWD_POLL_NS", LONG * SECOND_NS)
 
 
 @each_api

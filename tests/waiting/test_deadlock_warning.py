@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import NEVER
-from redbolt._holders.deadlocks import DeadlockCheck
+from redbolt._locks.holders.deadlocks import DeadlockCheck
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.databases import postgresql  # noqa: F401

@@ -9,7 +9,7 @@ import pytest
 PROGRAM = """
 import gevent.monkey; gevent.monkey.patch_all()
 import os, sys, gevent, redbolt
-from redbolt._engine import thread_tracker
+from redbolt._redis.engine import thread_tracker
 from tests.support.clients import eventually
 
 holder, waiter = redbolt.Lock(sys.argv[1], "name"), redbolt.Lock(sys.argv[1], "name")

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import redbolt.asyncio
-from redbolt._operations import acquire, by_key
-from redbolt._operations.late_grants import is_expired_grant
+from redbolt._locks.redis.operations import acquire, by_key
+from redbolt._locks.redis.operations.late_grants import is_expired_grant
 from tests.support.clients import LONG_NODE_TIMEOUT, eventually, raw
 
 BEYOND_A_LEASE = 31  # seconds

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 import redbolt.asyncio
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.waiter import Waiter
 from tests.support.clients import raw
 from tests.support.event_loops import eventually_async
 from tests.support.timing_checks import timing_check

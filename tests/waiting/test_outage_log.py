@@ -11,7 +11,7 @@ import pytest
 
 import redbolt
 from redbolt import NodesUnavailable
-from redbolt._waiting.outage import Outage, sanitize_for_log
+from redbolt._locks.redis.waiting.outage import Outage, sanitize_for_log
 from redbolt.asyncio import Lock as TaskLock
 from redbolt.errors import quoted
 from redbolt.local import LocalNodes

@@ -19,14 +19,14 @@ from typing import Any
 import pytest
 
 import redbolt
-import redbolt._waiting.wait_loop
-import redbolt.retry
+import redbolt._base.retry
+import redbolt._locks.redis.waiting.wait_loop
 from redbolt import Lock, LockTimeout, NodesUnavailable, RedLock, Retry
-from redbolt._engine.drivers import Attempt, LockSpec, Wait
-from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.wait_loop import WaitLoop, WaitOptions
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.wait_loop import WaitLoop, WaitOptions
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.drivers import Attempt, LockSpec, Wait
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.resp import NIL, OK, reply
@@ -74,7 +74,7 @@ class FakeRandom:
 @pytest.fixture
 def fake_random(monkeypatch: pytest.MonkeyPatch) -> FakeRandom:
     stand_in = FakeRandom(1.0)
-    monkeypatch.setattr(redbolt.retry, "_random", stand_in)
+    monkeypatch.setattr(redbolt._base.retry, "_random", stand_in)
     return stand_in
 
 
@@ -84,7 +84,7 @@ class VirtualAcquire:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 0.0
         self.attempts_s: list[float] = []
-        monkeypatch.setattr(redbolt._waiting.wait_loop, "now_ns", lambda: int(self.now_s * 1e9))
+        monkeypatch.setattr(redbolt._locks.redis.waiting.wait_loop, "now_ns", lambda: int(self.now_s * 1e9))
 
     def run(
         self, verdicts: list[int], retry: Retry, deadline_s: float | None, round_trip_s: float, yes: int = 0

@@ -10,11 +10,11 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
-from redbolt._engine.listener import Dispatcher
-from redbolt._waiting.key_watch import KeyWatch
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.key_watch import KeyWatch
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.contract import KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._redis.engine.listener import Dispatcher
 
 ABSENT, HELD = -2, 30_000
 

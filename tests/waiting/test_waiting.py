@@ -354,7 +354,7 @@ RENEWALS: dict[str, list[str | int]] = {
 
 def test_occasional_renewal_triggers_a_ttl_query_but_no_attempt(any_deployment, clock, monkeypatch):
     # A periodic query must not be mistaken for the reaction to a renewal.
-    monkeypatch.setattr("redbolt._waiting.key_watch._QUERY_INTERVAL_NS", 60 * 10**9)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.key_watch._QUERY_INTERVAL_NS", 60 * 10**9)
     any_deployment.take()
     waiting = any_deployment.waiter()
     for number in range(4):

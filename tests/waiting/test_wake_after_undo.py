@@ -14,9 +14,9 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt._engine import event_loop
-from redbolt._redis.commands import QUEUE_JOIN
-from redbolt._waiting.wait_loop import WaitLoop
+from redbolt._locks.redis.waiting.wait_loop import WaitLoop
+from redbolt._redis.engine import event_loop
+from redbolt._redis.protocol.commands import QUEUE_JOIN
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually
 from tests.support.deployments import LOCK_TYPES, release_with_retry

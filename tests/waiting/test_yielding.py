@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting.lock_registry import MAX_STREAKS, MIN_STREAK_ACQUISITIONS
+from redbolt._locks.redis.waiting.lock_registry import MAX_STREAKS, MIN_STREAK_ACQUISITIONS
 from tests.support.clients import raw
 from tests.support.deployments import command_calls
 from tests.support.timing_checks import timing_check

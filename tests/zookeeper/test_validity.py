@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._zookeeper.validity import Validity
+from redbolt._locks.zookeeper.validity import Validity
 
 SECOND = 10**9
 

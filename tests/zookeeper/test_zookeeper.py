@@ -22,8 +22,8 @@ import redbolt.asyncio.zookeeper
 import redbolt.zookeeper
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, SetupError
 from redbolt._base.clock import now_ns
-from redbolt._zookeeper.recipe import Contender
-from redbolt._zookeeper.session import session_for
+from redbolt._locks.zookeeper.recipe import Contender
+from redbolt._locks.zookeeper.session import session_for
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground

@@ -16,7 +16,7 @@ TIMEOUT = 30 * SLACK
 LATE_PATCH_PROGRAM = """
 import os, sys, threading, time
 import redbolt.zookeeper
-from redbolt._zookeeper import connection
+from redbolt._locks.zookeeper import connection
 from tests.support.programs.greenlets import PATCHES
 
 exec(PATCHES[sys.argv[2]])

@@ -11,8 +11,8 @@ from kazoo.protocol.serialization import SetData, Transaction
 import redbolt
 import redbolt.asyncio.zookeeper
 from redbolt import NodesUnavailable, zookeeper
-from redbolt._sessions.backend import Unavailable
-from redbolt._zookeeper.session import Session
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.zookeeper.session import Session
 from tests.support.clients import eventually
 from tests.support.event_loops import eventually_async, run
 from tests.support.middlebox import Middlebox

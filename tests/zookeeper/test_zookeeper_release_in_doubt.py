@@ -5,8 +5,8 @@ from kazoo.protocol.serialization import Delete
 
 import redbolt.zookeeper
 from redbolt import ReleaseUnconfirmed
-from redbolt._sessions.backend import Unavailable
-from redbolt._zookeeper.session import Session
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.zookeeper.session import Session
 from tests.support.lock_uses import enter_and_exit
 
 pytestmark = pytest.mark.peers

@@ -3,7 +3,7 @@
 import pytest
 
 from redbolt import zookeeper
-from redbolt._zookeeper.session import Session
+from redbolt._locks.zookeeper.session import Session
 from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, ZOOKEEPER_ROW
 from tests.support.round_trips import Network
 from tests.support.zookeeper import ZooKeepers, require

@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 from redbolt import LockLost, zookeeper
-from redbolt._sessions import lock_algorithms
+from redbolt._locks.sessions import lock_algorithms
 from tests.support.shared_permits import (  # noqa: F401
     PERMITS,
     assert_all_released,

@@ -4,7 +4,7 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from redbolt._zookeeper.address import read_address
+from redbolt._locks.zookeeper.address import read_address
 
 URL = "zk://127.0.0.1:1"  # these tests never connect
 

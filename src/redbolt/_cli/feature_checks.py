@@ -9,7 +9,7 @@ from typing import Any, Final
 import redis
 
 import redbolt
-from redbolt._operations.once import record_key
+from redbolt._locks.redis.operations.once import record_key
 
 __all__ = ["check_features"]
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from redbolt._admin.backends import admin_for
+from redbolt._tools.admin.backends import admin_for
 from redbolt.errors import quoted
 
 __all__ = ["print_line", "print_location", "print_rows"]

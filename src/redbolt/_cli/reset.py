@@ -9,14 +9,14 @@ import click
 import redis
 
 from redbolt import admin
-from redbolt._admin.backends import admin_for
-from redbolt._admin.held import result_text
-from redbolt._admin.results import Sighting, find_result, forget_if_unchanged
-from redbolt._backends import backend_of
 from redbolt._base.arguments import key_bytes
 from redbolt._cli.output import print_line, print_location, print_rows
 from redbolt._cli.parameters import Name, json_option, node_option, schema_option
 from redbolt._cli.run import EXIT_UNAVAILABLE
+from redbolt._locks.backends import backend_of
+from redbolt._tools.admin.backends import admin_for
+from redbolt._tools.admin.held import result_text
+from redbolt._tools.admin.results import Sighting, find_result, forget_if_unchanged
 from redbolt.errors import NodesUnavailable, RedboltError
 
 __all__ = ["reset"]

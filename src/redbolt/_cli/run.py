@@ -14,13 +14,13 @@ from queue import Empty, SimpleQueue
 from types import FrameType
 from typing import Any, Final
 
-from redbolt._backends import Backend
 from redbolt._base.system import require_posix
 from redbolt._base.tokens import sanitize
 from redbolt._cli.process_tree import ProcessTree
 from redbolt._cli.terminal import Terminal
+from redbolt._locks.backends import Backend
 from redbolt.errors import LockError, LockNotOwned, quoted
-lazy from redbolt._jobs.name_clashes import refuse_name_clash
+lazy from redbolt._services.jobs.name_clashes import refuse_name_clash
 
 __all__ = ["EXIT_HELD", "EXIT_LOST", "EXIT_UNAVAILABLE", "run"]
 

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 import redbolt
-from redbolt._admin.backends import admin_for
-from redbolt._backends import backend_of
 from redbolt._cli.output import print_line, print_location
 from redbolt._cli.run import EXIT_HELD, EXIT_UNAVAILABLE
+from redbolt._locks.backends import backend_of
+from redbolt._tools.admin.backends import admin_for
 from redbolt.errors import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, RedboltError
 
 if TYPE_CHECKING:
-    from redbolt.stock import Stock
+    from redbolt._services.stock.stock import Stock
 
 __all__ = ["EXIT_REJECTED", "ITEMS_PER_CALL", "address_of", "open_stock", "require_terminal"]
 

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
-from redbolt._admin.stock_items import existing_items
 from redbolt._cli.count_file import CountFile, CountFileError, Entry, read_count_file
 from redbolt._cli.output import print_line, print_rows
 from redbolt._cli.stock_access import ITEMS_PER_CALL, address_of, open_stock, require_terminal
-from redbolt._stock.validation import checked_name
+from redbolt._services.stock.validation import checked_name
+from redbolt._tools.admin.stock_items import existing_items
 from redbolt.errors import OrderMismatch, quoted
 
 if TYPE_CHECKING:
-    from redbolt.stock import Count, Stock
+    from redbolt._services.stock.stock import Count, Stock
 
 __all__ = ["load_counts"]
 

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from redbolt._cli.parameters import Url
-from redbolt._clients.url_typos import fold_to_ascii
+from redbolt._redis.clients.url_typos import fold_to_ascii
 
 __all__ = ["MaskingGroup"]
 

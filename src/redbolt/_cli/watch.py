@@ -6,7 +6,7 @@ import time
 from typing import Final, NamedTuple
 
 from redbolt import admin
-from redbolt._admin.held import Held
+from redbolt._tools.admin.held import Held
 
 __all__ = ["Sample", "take_sample"]
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from typing import Any, Literal, TypedDict
 
 from redbolt._base.arguments import Seconds
-from redbolt._holders.loss_notifier import OnLost
-from redbolt.retry import Retry
+from redbolt._base.retry import Retry
+from redbolt._locks.holders.loss_notifier import OnLost
 
 type EngineName = Literal["native", "pure"]
 type WaitingMethod = Literal["queue", "tracking", "channel", "polling"]

@@ -21,11 +21,11 @@ import redis.asyncio
 
 from redbolt._base.clock import now_ns
 from redbolt._base.interpreter import get_frame
-from redbolt._holders.callers import lease_of
-from redbolt._lock.base import LockBase
-from redbolt._redis.quorum import GRANTED, REFUSED
+from redbolt._locks.holders.callers import lease_of
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED
 from redbolt.errors import LockError
-from redbolt.lease import Lease
 from redbolt.monitoring import Event, observe
 
 __all__ = ["LockLosses", "SourceLine"]
@@ -33,7 +33,7 @@ __all__ = ["LockLosses", "SourceLine"]
 _MAX_LINES: Final = 1000  # maximum number of distinct lines that may run under a lock
 _LIBRARY_PATHS: Final = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 # These packages are listed explicitly, because `pip --target` installs them outside site-packages.
-_PACKAGE_PATHS: Final = (str(Path(__file__).parent) + os.sep, redis.__path__[0] + os.sep)
+_PACKAGE_PATHS: Final = (str(Path(__file__).parents[1]) + os.sep, redis.__path__[0] + os.sep)
 
 _WRITE_COMMANDS: Final = frozenset(
     [

@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Unpack, cast
 
-from redbolt import _servers
-from redbolt._backends import Sessions, backend_of
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
-from redbolt._clients.client_types import SessionClient
-from redbolt._clients.urls import as_server_list
-from redbolt._connect_decorators import leader_method
-from redbolt._connect_options import checked_defaults
-from redbolt._profile.keywords import ConnectKeywords
-from redbolt.asyncio.election import leader
-from redbolt.asyncio.latch import CountDownLatch
-from redbolt.asyncio.lock import Lock, RedLock
-from redbolt.asyncio.multi import MultiLock
-from redbolt.asyncio.plain_semaphore import PlainSemaphore
-from redbolt.asyncio.rate_limiter import RateLimiter
-from redbolt.asyncio.read_write import ReadWriteLock
-from redbolt.asyncio.reentrant import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
-from redbolt.asyncio.semaphore import Semaphore
-from redbolt.asyncio.stock import Stock
-from redbolt.node import NodeLike
+from redbolt._locks.backends import Sessions, backend_of
+from redbolt._locks.keywords import ConnectKeywords
+from redbolt._locks.redis.types.latch_async import CountDownLatch
+from redbolt._locks.redis.types.lock_async import Lock, RedLock
+from redbolt._locks.redis.types.multi_async import MultiLock
+from redbolt._locks.redis.types.plain_semaphore_async import PlainSemaphore
+from redbolt._locks.redis.types.read_write_async import ReadWriteLock
+from redbolt._locks.redis.types.reentrant_async import FairLock, FencedLock, ReentrantLock, ReentrantRedLock
+from redbolt._locks.redis.types.semaphore_async import Semaphore
+from redbolt._redis.clients.client_types import SessionClient
+from redbolt._redis.clients.node import NodeLike
+from redbolt._redis.clients.urls import as_server_list
+from redbolt._services.connect import base as _servers
+from redbolt._services.connect.decorators import leader_method
+from redbolt._services.connect.options import checked_defaults
+from redbolt._services.jobs.election_async import leader
+from redbolt._services.limiter.rate_limiter_async import RateLimiter
+from redbolt._services.stock.stock_async import Stock
 
 __all__ = ["Servers", "connect"]
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import Any, ClassVar, Unpack
 
 from redbolt._base.signatures import lists_options
-from redbolt._connect_decorators import leader_method
-from redbolt._profile.keywords import ZooKeeperConnectKeywords
-from redbolt._sessions.lock_algorithms import hold_count
-from redbolt._sessions.tasks import Lost, TaskLock, TaskMultiLock
-from redbolt._zookeeper.address import ServersLike
-from redbolt._zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
-from redbolt.asyncio.election import leader
+from redbolt._locks.keywords import ZooKeeperConnectKeywords
+from redbolt._locks.sessions.lock_algorithms import hold_count
+from redbolt._locks.sessions.tasks import Lost, TaskLock, TaskMultiLock
+from redbolt._locks.zookeeper.address import ServersLike
+from redbolt._locks.zookeeper.base import PermitsBase, ReadWriteBase, ZooKeeperBase
+from redbolt._services.connect.decorators import leader_method
+from redbolt._services.jobs.election_async import leader
 from redbolt.zookeeper import Servers as ThreadServers
 
 __all__ = ["Lock", "Lost", "MultiLock", "ReadWriteLock", "ReentrantLock", "Semaphore", "Servers", "connect"]

@@ -6,11 +6,11 @@ import threading
 
 import pytest
 
-from redbolt._redis.commands import (
+from redbolt._redis.protocol.commands import (
     EXISTS,
     RELEASE,
 )
-from redbolt._redis.quorum import GRANTED, UNDECIDED
+from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED
 from tests.engine.loop_connections.helpers import OOM
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from redbolt._engine import Votes
-from redbolt._engine.contract import MAX_KEY
-from redbolt._redis.commands import (
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import MAX_KEY
+from redbolt._redis.protocol.commands import (
     ACQUIRE,
     ACQUIRE_FOREVER,
     DELETE_RECEIPT,
@@ -30,7 +30,7 @@ from redbolt._redis.commands import (
     TYPE,
     Command,
 )
-from redbolt._redis.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from redbolt.local import LocalNode
 from tests.engine.loop_connections.helpers import (
     CHANNEL,

@@ -10,7 +10,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from redbolt._redis.commands import (
+from redbolt._redis.protocol.commands import (
     ACQUIRE,
     DELETE_RECEIPT,
     EXISTS,
@@ -20,7 +20,7 @@ from redbolt._redis.commands import (
     RELEASE,
     Command,
 )
-from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.engine.loop_connections.helpers import (
     OOM,

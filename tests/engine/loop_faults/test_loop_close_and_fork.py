@@ -10,8 +10,8 @@ import warnings
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from redbolt._redis.commands import DELETE_RECEIPT, EXISTS, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
+from redbolt._redis.protocol.commands import DELETE_RECEIPT, EXISTS, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, UNDECIDED
 from tests.engine.loop_faults.helpers import LONG_TIMEOUT
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.event_loops import (

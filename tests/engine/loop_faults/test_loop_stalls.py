@@ -11,8 +11,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from redbolt._redis.commands import EXISTS, EXTEND, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
+from redbolt._redis.protocol.commands import EXISTS, EXTEND, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from tests.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from redbolt import Node
-from redbolt._engine import engine_for
-from redbolt._pure import Engine
+from redbolt._redis.engine import engine_for
+from redbolt._redis.pure import Engine
 
 
 def engine_of(*urls: str) -> Engine:

@@ -11,12 +11,12 @@ import pytest
 
 from redbolt import Node
 from redbolt._base.clock import NEVER
-from redbolt._pure import Engine, node_state
-from redbolt._pure.maintenance import Maintenance
-from redbolt._pure.request import undo_for
-from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import RELEASE
-from redbolt._redis.quorum import YES
+from redbolt._redis.protocol.commands import RELEASE
+from redbolt._redis.protocol.quorum import YES
+from redbolt._redis.pure import Engine, node_state
+from redbolt._redis.pure.maintenance import Maintenance
+from redbolt._redis.pure.request import undo_for
+from redbolt._redis.pure.resp import PREPARED
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import eventually, fd_count
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes

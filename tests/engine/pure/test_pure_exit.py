@@ -8,9 +8,9 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._pure.engine import Engine
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.commands import EXISTS
+from redbolt._redis.protocol.commands import EXISTS
+from redbolt._redis.pure.engine import Engine
+from redbolt._redis.pure.watchdog import WATCHDOG
 from tests.support.clients import eventually, watchdog_thread_ids
 
 PROGRAM = """
@@ -19,7 +19,7 @@ lock = redbolt.Lock(sys.argv[1], "name", 5, engine="pure")
 lock.locked()
 redbolt.close()
 lock.locked()
-redbolt._pure.watchdog.WATCHDOG.request_exit()
+redbolt._redis.pure.watchdog.WATCHDOG.request_exit()
 for thread in set(threading.enumerate()) - {threading.current_thread()}:
     thread.join(20)
 """

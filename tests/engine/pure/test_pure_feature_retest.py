@@ -1,8 +1,8 @@
 """When the pure engine tests a server's features again, it keeps only the fallbacks that have worked."""
 
 import redbolt
-from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import EXTEND, RELEASE
+from redbolt._redis.protocol.commands import EXTEND, RELEASE
+from redbolt._redis.pure.resp import PREPARED
 from tests.engine.pure.helpers import engine_of, now
 
 

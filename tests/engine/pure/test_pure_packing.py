@@ -2,9 +2,9 @@
 
 import pytest
 
-from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import COMMANDS
-from redbolt._redis.packing import pack_command
+from redbolt._redis.protocol.commands import COMMANDS
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.pure.resp import PREPARED
 
 
 @pytest.mark.parametrize("length", [0, 255, 256])

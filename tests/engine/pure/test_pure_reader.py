@@ -6,8 +6,8 @@ import tracemalloc
 
 import pytest
 
-from redbolt._engine.contract import MAX_KEY, MAX_REPLY
-from redbolt._pure.resp import (
+from redbolt._redis.engine.contract import MAX_KEY, MAX_REPLY
+from redbolt._redis.pure.resp import (
     ERROR,
     OTHER,
     PUSH,

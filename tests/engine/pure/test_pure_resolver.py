@@ -2,8 +2,8 @@
 
 import socket
 
-from redbolt._pure.resolve import Lookup, Resolver
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.pure.resolve import Lookup, Resolver
 
 
 def lookup_result(address):

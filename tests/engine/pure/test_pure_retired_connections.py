@@ -1,7 +1,7 @@
 """A retired connection shares its mutex with the connection set that it came from."""
 
-from redbolt._redis.commands import SET_TTL
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.protocol.commands import SET_TTL
+from redbolt._redis.protocol.quorum import GRANTED
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import TOKEN, InBackground, attempt, send_request, warmed_up

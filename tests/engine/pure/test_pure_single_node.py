@@ -5,11 +5,11 @@ from unittest.mock import Mock
 import pytest
 
 from redbolt._base.clock import NEVER
-from redbolt._engine import Settings
-from redbolt._pure.request import Request, undo_for
-from redbolt._pure.resp import PREPARED
-from redbolt._redis.commands import ACQUIRE, RELEASE
-from redbolt._redis.quorum import FAULT, GRANTED, YES
+from redbolt._redis.engine import Settings
+from redbolt._redis.protocol.commands import ACQUIRE, RELEASE
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, YES
+from redbolt._redis.pure.request import Request, undo_for
+from redbolt._redis.pure.resp import PREPARED
 from tests.engine.pure.helpers import engine_of, now
 from tests.support.clients import raw
 from tests.support.requests import (

@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from redbolt._pure.node_state import NodeState
+from redbolt._redis.pure.node_state import NodeState
 from tests.engine.pure.helpers import engine_of
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
@@ -17,7 +17,7 @@ TOKENS = [b"token %d" % number for number in range(8)]
 def test_replies_that_wait_in_several_records_are_not_overdue(valkey, tmp_path, clock, monkeypatch):
     timeouts = []
     monkeypatch.setattr(NodeState, "mark_unresponsive", lambda node, cause: timeouts.append(cause))
-    monkeypatch.setattr("redbolt._pure.maintenance._MAINTENANCE_TIMEOUT_NS", 30_000_000_000)
+    monkeypatch.setattr("redbolt._redis.pure.maintenance._MAINTENANCE_TIMEOUT_NS", 30_000_000_000)
     with TlsProxy(valkey, Certificate(tmp_path)) as front, FaultProxy((front.host, front.port)) as proxy:
         url = front.url.replace(f":{front.port}", f":{proxy.port}")
         assert not redbolt.Lock(url, "name", engine="pure", node_timeout=30, replicas=0).locked()

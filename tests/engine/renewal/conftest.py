@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._engine import Engine
+from redbolt._redis.engine import Engine
 from redbolt.local import LocalNode, LocalNodes
 
 

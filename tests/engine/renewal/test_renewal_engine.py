@@ -13,10 +13,10 @@ from collections.abc import Callable
 import pytest
 
 from redbolt._base import clock as _clock
-from redbolt._engine import Engine
-from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._redis.commands import ACQUIRE, RELEASE, SET_TTL
-from redbolt._redis.quorum import YES, drift_ns
+from redbolt._redis.engine import Engine
+from redbolt._redis.engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
+from redbolt._redis.protocol.commands import ACQUIRE, RELEASE, SET_TTL
+from redbolt._redis.protocol.quorum import YES, drift_ns
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, Client, eventually, fd_count, raw, thread_count
 from tests.support.leases import (
@@ -420,7 +420,7 @@ def test_stop_and_pause_wait_for_a_renewal_that_is_about_to_be_sent(
 
     lease = acquire_and_renew(one_node_engine)
     monkeypatch.setattr(
-        "redbolt._pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", block_watchdog
+        "redbolt._redis.pure.renewal_scheduler.RenewalScheduler._is_written_elsewhere", block_watchdog
     )
     clock(RENEWAL_DUE)
     assert about_to_send.wait(5 * SLACK)

@@ -25,9 +25,15 @@ import pytest
 
 import redbolt
 from redbolt._base import clock as _clock
-from redbolt._engine import Engine, Settings, engine_for
-from redbolt._engine.contract import RAN_OUT
-from redbolt._redis.commands import EXTEND, HAND_OFF, REENTRANT_HAND_OFF, REENTRANT_SET_COUNT, RELEASE
+from redbolt._redis.engine import Engine, Settings, engine_for
+from redbolt._redis.engine.contract import RAN_OUT
+from redbolt._redis.protocol.commands import (
+    EXTEND,
+    HAND_OFF,
+    REENTRANT_HAND_OFF,
+    REENTRANT_SET_COUNT,
+    RELEASE,
+)
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import LEASE, NEVER, RENEWAL_DUE, RenewedLease, acquire_and_renew, stored_tokens
@@ -73,7 +79,7 @@ def json_output(process: subprocess.Popen[str]) -> Any:
 GIL_HOLDER_PROGRAM = """
 import ctypes, time
 import redbolt
-from redbolt._engine import engine_for
+from redbolt._redis.engine import engine_for
 from tests.support.leases import acquire_and_renew
 
 urls, lease, seconds = given
@@ -218,7 +224,7 @@ def test_watchdog_wakes_immediately_after_a_system_suspend(valkey: LocalNode) ->
 FORK_PROGRAM = """
 import os, subprocess
 import redbolt
-from redbolt._engine import engine_for
+from redbolt._redis.engine import engine_for
 from tests.support.clients import eventually
 from tests.support.leases import acquire_and_renew
 

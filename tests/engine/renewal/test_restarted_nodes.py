@@ -5,7 +5,7 @@ from statistics import median
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._redis.commands import RENEW
+from redbolt._redis.protocol.commands import RENEW
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.leases import acquire_and_renew, stored_tokens, wait_for_replies, wait_for_watchdog
 from tests.support.requests import by_command

@@ -10,10 +10,10 @@ import pytest
 
 from redbolt import LockLost
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Settings
-from redbolt._engine.contract import UNANSWERED
-from redbolt._redis.commands import ACQUIRE, EXTEND
-from redbolt._redis.quorum import drift_ns
+from redbolt._redis.engine import Settings
+from redbolt._redis.engine.contract import UNANSWERED
+from redbolt._redis.protocol.commands import ACQUIRE, EXTEND
+from redbolt._redis.protocol.quorum import drift_ns
 from tests.support.actors import actors_on_valkey
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.leases import acquire_and_renew, key_ttl, wait_for_watchdog

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import redis
 
-from redbolt._redis.replicas import STALL_NS
+from redbolt._redis.protocol.replicas import STALL_NS
 from tests.failovers.losses import journal, witness
 from tests.failovers.losses.deployments import Cluster, Sentinels
 from tests.failovers.losses.journal import CONTENDED, UNCONTENDED, Journal

@@ -192,7 +192,7 @@ def test_acquire_uses_the_configured_attempt_count_and_backoff(
 def test_acquire_makes_three_attempts_by_default(
     engine_kind: str, backoffs: list[float], style_name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("redbolt.retry._random.uniform", lambda low, high: high)
+    monkeypatch.setattr("redbolt._base.retry._random.uniform", lambda low, high: high)
 
     def acquire(url: str) -> str | None:
         if style_name == "Locker":

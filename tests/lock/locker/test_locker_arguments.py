@@ -12,7 +12,7 @@ import redis
 
 import redbolt
 from redbolt import Locker, NodesUnavailable
-from redbolt._engine.contract import PROBE_TOKEN
+from redbolt._redis.engine.contract import PROBE_TOKEN
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.locker.helpers import (
     INVALID_COUNTS,

@@ -190,8 +190,8 @@ def interrupt_points(
         prepared = prepare(key)
         with Interrupt() as dry_run:
             operation(key, prepared)
-    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
-    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
+    inside = [point for point in dry_run.seen if "/_redis/pure/" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "/_redis/pure/" not in point[0].co_filename]
     assert len(outside) > 5
     return outside + random.sample(inside, min(max_engine_points, len(inside)))
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import redbolt
-import redbolt.retry
+import redbolt._base.retry
 from redbolt import NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw

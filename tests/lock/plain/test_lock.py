@@ -15,7 +15,7 @@ import redis
 import redis.lock
 
 import redbolt
-import redbolt.retry
+import redbolt._base.retry
 from redbolt.local import LocalNode
 from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
 from tests.support.actors import each_api, each_api_and_loop

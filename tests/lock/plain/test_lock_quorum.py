@@ -7,7 +7,7 @@ import time
 import pytest
 
 import redbolt
-import redbolt.retry
+import redbolt._base.retry
 from redbolt import LockLost, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers

@@ -44,7 +44,7 @@ def unprivileged_user(valkey):
 
 
 async def enter(stack, lock):
-    if type(lock).__module__.startswith("redbolt.asyncio"):
+    if type(lock).__module__.endswith("_async"):
         return await stack.enter_async_context(lock)
     return stack.enter_context(lock)
 

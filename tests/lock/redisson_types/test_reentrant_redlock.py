@@ -9,7 +9,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost
-from redbolt._redis.commands import REENTRANT_ACQUIRE
+from redbolt._redis.protocol.commands import REENTRANT_ACQUIRE
 from redbolt.local import LocalNodes
 from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw

@@ -10,8 +10,8 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
-from redbolt._holders import permits as permit_choice
-from redbolt._operations import leases, steps
+from redbolt._locks.holders import permits as permit_choice
+from redbolt._locks.redis.operations import leases, steps
 from tests.support.clients import LONG_NODE_TIMEOUT, eventually
 from tests.support.shared_permits import (  # noqa: F401
     PERMITS,

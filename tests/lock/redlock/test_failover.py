@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from redbolt import NodesUnavailable
-from redbolt._redis.quorum import FAULT, YES
+from redbolt._redis.protocol.quorum import FAULT, YES
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.key_trackers import tracking_clients

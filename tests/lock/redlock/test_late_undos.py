@@ -9,9 +9,9 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from redbolt._engine import Engine, Settings
-from redbolt._redis.commands import EXISTS, EXTEND, HAND_OFF
-from redbolt._redis.quorum import FAULT, GRANTED, UNDECIDED
+from redbolt._redis.engine import Engine, Settings
+from redbolt._redis.protocol.commands import EXISTS, EXTEND, HAND_OFF
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, UNDECIDED
 from redbolt.local import LocalNodes
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.event_loops import LoopClient, run

@@ -10,7 +10,7 @@ import pytest
 import redbolt
 from redbolt import NodesUnavailable, Retry
 from redbolt._base.log import warn_once
-from redbolt._lock.attributes import remade
+from redbolt._locks.redis.base.attributes import remade
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import Actors, each_api
 from tests.support.clients import eventually, raw

@@ -13,7 +13,7 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt import Locker, LockLost, NodesUnavailable, RedLock, ReentrantLock, SetupError
-from redbolt._engine import Settings
+from redbolt._redis.engine import Settings
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.faults import FaultyNodes

@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 
 import redbolt
-from redbolt._admin import redis_locks
 from redbolt._cli.commands import cli
-from redbolt._operations import force_unlock, restore, restore_throttle
+from redbolt._locks.redis.operations import force_unlock, restore, restore_throttle
+from redbolt._tools.admin import redis_locks
 from tests.lock.redlock.test_zones import hold, keys_on
 from tests.support.actors import each_api
 from tests.support.all_nodes import wait_for_writes

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from redbolt._engine import Settings
-from redbolt._redis.commands import REENTRANT_ACQUIRE, REENTRANT_HAND_OFF
-from redbolt._redis.quorum import GRANTED
+from redbolt._redis.engine import Settings
+from redbolt._redis.protocol.commands import REENTRANT_ACQUIRE, REENTRANT_HAND_OFF
+from redbolt._redis.protocol.quorum import GRANTED
 from tests.support.all_nodes import run_on_all_async
 from tests.support.clients import LONG_NODE_TIMEOUT, raw
 from tests.support.event_loops import LoopClient, run

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from redbolt._waiting import split_vote
+from redbolt._locks.redis.waiting import split_vote
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.proxy import FaultProxy
@@ -109,13 +109,13 @@ def test_manager_with_default_timeout_restores_key_on_high_latency_server(actors
 
 
 def test_restore_that_follows_a_concurrent_unlock_is_undone(actors, servers, monkeypatch):
-    def unlock_then_restore(*arguments, restore=redbolt._operations.by_key.restore):
+    def unlock_then_restore(*arguments, restore=redbolt._locks.redis.operations.by_key.restore):
         release()
         return restore(*arguments)
 
     extend, release = hold(actors, urls_of(servers), "manager")
     eventually(lambda: raw(servers[2], "DEL", "name"))
-    monkeypatch.setattr("redbolt._operations.by_key.restore", unlock_then_restore)
+    monkeypatch.setattr("redbolt._locks.redis.operations.by_key.restore", unlock_then_restore)
     assert not extend()
     eventually(lambda: keys_on(servers) == [0, 0, 0])
 

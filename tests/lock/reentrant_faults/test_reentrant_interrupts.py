@@ -13,13 +13,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from redbolt import LockNotOwned, NodesUnavailable, ReentrantLock
-from redbolt._lock.sync import SyncLock
+from redbolt._locks.redis.base.sync import SyncLock
 from redbolt.local import LocalNode
 from tests.lock.reentrant.helpers import LockServer, owner_of
 from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
@@ -44,8 +43,8 @@ def interrupt_points(
         with Interrupt() as dry_run:
             operation(lock)
         lock.force_unlock()
-    inside = [point for point in dry_run.seen if "_pure" in point[0].co_filename]
-    outside = [point for point in dry_run.seen if "_pure" not in point[0].co_filename]
+    inside = [point for point in dry_run.seen if "/_redis/pure/" in point[0].co_filename]
+    outside = [point for point in dry_run.seen if "/_redis/pure/" not in point[0].co_filename]
     assert len(outside) > 5
     return [
         point
@@ -166,7 +165,8 @@ def test_interrupted_inner_block_keeps_the_outer_holds(lock_server: LockServer) 
     for _ in range(2):  # the first run also fills caches and loads scripts
         with lock, lock, Interrupt() as dry_run:
             inner_block()
-    points = [at for at in dry_run.seen if Path(at[0].co_filename).parent.name in ("_holders", "_lock")]
+    folders = "/_locks/holders/", "/_locks/redis/base/"
+    points = [at for at in dry_run.seen if any(folder in at[0].co_filename for folder in folders)]
     assert len(points) > 20
 
     interrupts = 0

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager
 from functools import partial
 from unittest import mock
 
-from redbolt._limiter import waiting
-from redbolt._redis.commands import RATE_LIMIT
+from redbolt._redis.protocol.commands import RATE_LIMIT
+from redbolt._services.limiter import waiting
 from tests.long.history.mutants import _patch_script
 
 __all__ = ["LIMITER_MUTANTS"]

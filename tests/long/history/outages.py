@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 import redis
 
-from redbolt._waiting.server_queue import keys_of_queue
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue
 from redbolt.local import LocalNode, LocalNodes
 from tests.long.history.faults import MAX_FAULT_SECONDS, FaultInjector
 from tests.long.history.transaction_worker import LOCK, NUMBER

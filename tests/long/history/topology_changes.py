@@ -16,7 +16,7 @@ from typing import Any
 
 from redis.crc import key_slot
 
-from redbolt._local.clients import send_command
+from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 from tests.long.history.claims import overlaps
 from tests.long.history.lock_worker import LOCK_NAMES

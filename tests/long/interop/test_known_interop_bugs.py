@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 import redis
 
-import redbolt.retry
+import redbolt._base.retry
 from redbolt import Lock, LockLost, LockNotOwned, LockTimeout, RedLock, SetupError
 from redbolt.local import LocalNode, LocalNodes, find_server
 from tests.support.clients import SLACK, Client, eventually, raw
@@ -246,7 +246,7 @@ def test_sleep_option_sets_the_backoff_between_polling_attempts(
     """Without notifications, ``sleep`` is the maximum backoff. Each backoff is random; this test always picks
     the maximum.
     """
-    monkeypatch.setattr(redbolt.retry, "_random", SimpleNamespace(uniform=lambda low, high: high))
+    monkeypatch.setattr(redbolt._base.retry, "_random", SimpleNamespace(uniform=lambda low, high: high))
     attempts = {}
     for constructor_value, call_value in ((0.01, None), (0.15, None), (0.01, 0.15), (0.15, 0.01)):
         raw(node, "CONFIG", "RESETSTAT")

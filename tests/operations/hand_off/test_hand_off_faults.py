@@ -11,8 +11,15 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, ReleaseUnconfirmed
-from redbolt._engine import Settings
-from redbolt._redis.commands import ACQUIRE, EXISTS, HAND_OFF, REENTRANT_ACQUIRE, REENTRANT_HAND_OFF, Command
+from redbolt._redis.engine import Settings
+from redbolt._redis.protocol.commands import (
+    ACQUIRE,
+    EXISTS,
+    HAND_OFF,
+    REENTRANT_ACQUIRE,
+    REENTRANT_HAND_OFF,
+    Command,
+)
 from redbolt.local import LocalNodes
 from tests.operations.hand_off.helpers import LONG_TIMEOUT, tokens
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
@@ -346,7 +353,8 @@ def test_restored_key_is_kept_if_the_restore_fails_on_another_node(engine_kind, 
             [node.url for node in valkeys], NAME, 60, engine=engine_kind, node_timeout=LONG_TIMEOUT
         )
 
-    monkeypatch.setattr("redbolt._waiting.wait_loop.HAND_OFF_WAIT_NS", 60 * 10**9)  # the waiter stays idle
+    # The waiter stays idle.
+    monkeypatch.setattr("redbolt._locks.redis.waiting.wait_loop.HAND_OFF_WAIT_NS", 60 * 10**9)
     waiters, section = Waiters(make_lock), HeldSection()
     holder = Holder(make_lock())
     eventually(lambda: list(map(token_on, valkeys)) == [holder.token] * 5)
@@ -354,7 +362,9 @@ def test_restored_key_is_kept_if_the_restore_fails_on_another_node(engine_kind, 
     raw(valkeys[4], "SET", NAME, "a contender's", "PX", 60_000)
     raw(valkeys[3], "DEL", NAME)
     # Both refusals count as if they had arrived before the quorum's replies.
-    monkeypatch.setattr("redbolt._operations.hand_off._classify_nodes", lambda *_: (0b11000, 0, 0))
+    monkeypatch.setattr(
+        "redbolt._locks.redis.operations.hand_off._classify_nodes", lambda *_: (0b11000, 0, 0)
+    )
 
     holder.start_release().result()
     lease = section.inside()

@@ -17,7 +17,7 @@ import pytest
 import redbolt
 from redbolt import LockNotOwned
 from redbolt._base.clock import now_ns
-from redbolt._operations import hand_off
+from redbolt._locks.redis.operations import hand_off
 from redbolt.local import LocalNode, LocalNodes
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock
@@ -191,8 +191,8 @@ def test_waiter_gets_the_lock_if_the_releaser_is_interrupted_before_the_reply(
 
 def sample_points(seen: list[Any], outside: int = 150, inside: int = 25) -> list[Any]:
     """Sample the interrupt points in ``seen``, both outside and inside the pure engine."""
-    pure = [at for at in seen if "_pure" in at[0].co_filename]
-    others = [at for at in seen if "_pure" not in at[0].co_filename]
+    pure = [at for at in seen if "/_redis/pure/" in at[0].co_filename]
+    others = [at for at in seen if "/_redis/pure/" not in at[0].co_filename]
     assert len(others) > 20
     return random.sample(others, min(outside, len(others))) + random.sample(pure, min(inside, len(pure)))
 

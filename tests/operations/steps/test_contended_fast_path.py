@@ -11,11 +11,11 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt._engine.listener import dispatcher_for
-from redbolt._operations import acquire, contended_fast_path
-from redbolt._redis.commands import QUEUE_QUIT
-from redbolt._waiting import server_queue
-from redbolt._waiting.server_queue import Ticket
+from redbolt._locks.redis.operations import acquire, contended_fast_path
+from redbolt._locks.redis.waiting import server_queue
+from redbolt._locks.redis.waiting.server_queue import Ticket
+from redbolt._redis.engine.listener import dispatcher_for
+from redbolt._redis.protocol.commands import QUEUE_QUIT
 from tests.lock.test_interrupts import Interrupt, run_with_interrupt
 from tests.operations.steps.test_hot_locks import Contender
 from tests.support.clients import eventually, raw
@@ -75,7 +75,7 @@ class HotLock:
 @pytest.fixture
 def hot_lock(valkey, request, monkeypatch):
     # Use timeouts that do not expire even on a slow machine.
-    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.queue.HOT_NS", 60_000_000_000)
     monkeypatch.setattr(contended_fast_path, "STALE_NS", 60_000_000_000)
     monkeypatch.setattr(server_queue, "BEHIND_MS", (60_000, 120_000))
     monkeypatch.setattr(server_queue, "_RESERVATION_MS", 10_000)

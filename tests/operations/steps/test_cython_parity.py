@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import redbolt
-from redbolt._engine.choice import load
-from redbolt._holders.blocks import Block
-from redbolt._holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
-from redbolt._holders.lease_protocol import StoredLease
-from redbolt._operations import steps as python_steps
-from redbolt._operations.steps_protocol import LockSteps
+from redbolt._locks.holders.blocks import Block
+from redbolt._locks.holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
+from redbolt._locks.holders.lease_protocol import StoredLease
+from redbolt._locks.redis.operations import steps as python_steps
+from redbolt._locks.redis.operations.steps_protocol import LockSteps
+from redbolt._redis.engine.choice import load
 
 pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 

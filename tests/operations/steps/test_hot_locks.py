@@ -7,8 +7,8 @@ import pytest
 import redbolt
 from redbolt import LockLost, LockTimeout
 from redbolt._base.clock import now_ns
-from redbolt._redis.commands import QUEUE_QUIT
-from redbolt._waiting.server_queue import keys_of_queue
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue
+from redbolt._redis.protocol.commands import QUEUE_QUIT
 from tests.support.clients import eventually, raw
 from tests.support.python_calls import python_calls
 from tests.support.requests import InBackground
@@ -41,7 +41,8 @@ class Contender:
 
 @pytest.fixture
 def contender(valkey, request, monkeypatch):
-    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)  # stay hot even on a slow machine
+    # Stay hot even on a slow machine.
+    monkeypatch.setattr("redbolt._locks.redis.waiting.queue.HOT_NS", 60_000_000_000)
     return Contender(valkey, request.node.name)
 
 
@@ -59,7 +60,7 @@ def test_contended_acquire_and_release_stay_within_the_python_call_budget(
 ):
     """A worker wakes with cold CPU caches, so each call costs several times more than usual."""
     # Clear the cluster aliases that earlier tests have registered.
-    monkeypatch.setattr("redbolt._operations.contended_fast_path.aliases", {})
+    monkeypatch.setattr("redbolt._locks.redis.operations.contended_fast_path.aliases", {})
     counts = []
     url = valkey.url
     for _ in range(4):  # the first iteration connects

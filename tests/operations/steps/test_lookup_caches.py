@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import redbolt
-from redbolt._holders.callers import calling_thread
+from redbolt._locks.holders.callers import calling_thread
 
 MORE_THAN_CACHED = 600
 

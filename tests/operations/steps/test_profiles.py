@@ -11,9 +11,9 @@ import pytest
 import redis
 
 import redbolt
-from redbolt._profile import profile
-from redbolt._waiting import lock_registry
-from redbolt.node import as_node
+from redbolt._locks.redis.profile import profile
+from redbolt._locks.redis.waiting import lock_registry
+from redbolt._redis.clients.node import as_node
 from tests.support.clients import eventually, raw
 
 

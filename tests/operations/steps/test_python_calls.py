@@ -94,7 +94,7 @@ USAGES = {
 @pytest.mark.heavy
 def test_sync_usage_stays_within_its_python_call_budget(valkeys, usage_name, monkeypatch):
     # Reset this global flag, which an unconfirmed release in an earlier test may have set.
-    monkeypatch.setattr("redbolt._operations.unconfirmed.has_sent_release", False)
+    monkeypatch.setattr("redbolt._locks.redis.operations.unconfirmed.has_sent_release", False)
     max_calls, make = USAGES[usage_name]
     with redis.Redis.from_url(valkeys[0].url) as client:
         usage, counted = make(SimpleNamespace(client=client, urls=[node.url for node in valkeys])), []

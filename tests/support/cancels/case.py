@@ -14,9 +14,9 @@ from typing import Any, Final, Self
 from unittest import mock
 
 import redbolt.asyncio
-from redbolt._engine import Votes, event_loop
-from redbolt._engine.loop_adapter import LoopAdapter
-from redbolt._waiting import queue as queues
+from redbolt._locks.redis.waiting import queue as queues
+from redbolt._redis.engine import Votes, event_loop
+from redbolt._redis.engine.loop_adapter import LoopAdapter
 from redbolt.asyncio import Lock, Locker, RedLock, ReentrantLock
 from tests.support.cancels.modes import STEP_TIMEOUT, Outcome
 from tests.support.cancels.operations import BLOCKING_OPERATIONS, OPERATIONS, SAME_TASK_OPERATIONS

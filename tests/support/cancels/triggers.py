@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from redbolt._engine import event_loop
+from redbolt._redis.engine import event_loop
 
 
 class CancelTrigger:
@@ -95,7 +95,7 @@ _make_future = event_loop.Loop.future
 
 
 def create_tracked_future(loop: event_loop.Loop) -> Future[Any]:
-    """Replaces `redbolt._engine.event_loop.Loop.future`, and reports each future to the current trigger."""
+    """Replaces `_redis.engine.event_loop.Loop.future`, and reports each future to the current trigger."""
     future = _make_future(loop)
     trigger = current_trigger.get()
     if trigger is not None and not trigger.has_ended:

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Any
 
 import redbolt
-from redbolt._engine import engine_for
-from redbolt.node import as_node
+from redbolt._redis.clients.node import as_node
+from redbolt._redis.engine import engine_for
 from tests.support.clients import SLACK, eventually, raw, thread_count
 from tests.support.programs import main
 from tests.support.timing_checks import timing_check

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import redbolt
 from redbolt import LockError
-from redbolt._pure.pool import _pools
+from redbolt._redis.pure.pool import _pools
 from tests.support.actors import APIS, Actors
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main

@@ -98,7 +98,7 @@ def thread_locals(library: str, when: str) -> dict[str, bool]:
     """Which greenlets and threads get their own value from a `ThreadLocal`, and how long the value lives."""
     greenlets = Greenlets(library, when)
     from redbolt._base import process as _process
-    from redbolt._holders.callers import calling_thread
+    from redbolt._locks.holders.callers import calling_thread
 
     local = _process.ThreadLocal(Value)
     main_value, owner = local.get(), calling_thread().owner
@@ -565,7 +565,7 @@ def refused(library: str, when: str, urls: list[str], forced: str) -> dict[str, 
         if when == PATCH_AFTER_LOCKS:
             # redbolt refuses only while its watchdog runs. Raise the idle timeout, so that the watchdog does
             # not end while gevent or eventlet is being imported.
-            watchdog: Any = importlib.import_module("redbolt._pure.watchdog")
+            watchdog: Any = importlib.import_module("redbolt._redis.pure.watchdog")
             watchdog._IDLE_TIMEOUT_NS *= 600
             with lock:
                 eventually(watchdog.WATCHDOG._run_lock.locked)

@@ -4,8 +4,8 @@ import _ssl
 import ctypes
 
 import redbolt
-from redbolt._clients import tls_library
-from redbolt._engine.choice import load
+from redbolt._redis.clients import tls_library
+from redbolt._redis.engine.choice import load
 from tests.support.programs import main
 
 

@@ -10,7 +10,7 @@ import threading
 import redbolt
 import redbolt.asyncio
 from redbolt import LockError, ReentrantLock
-from redbolt._engine import registry
+from redbolt._redis.engine import registry
 from redbolt.local import LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.programs import main

@@ -6,7 +6,7 @@ import json
 import time
 
 import redbolt
-from redbolt._engine import Engine, engine_for
+from redbolt._redis.engine import Engine, engine_for
 from tests.support.clients import SLACK
 from tests.support.leases import acquire_and_renew
 from tests.support.programs import main

@@ -15,9 +15,9 @@ import redis
 import redbolt
 from redbolt import Lock
 from redbolt._base import clock as _clock
-from redbolt._waiting import server_queue
-from redbolt._waiting.key_watch import KeyWatch
-from redbolt._waiting.queue import Queue
+from redbolt._locks.redis.waiting import server_queue
+from redbolt._locks.redis.waiting.key_watch import KeyWatch
+from redbolt._locks.redis.waiting.queue import Queue
 from tests.support.clients import SLACK, eventually, fd_count, thread_count
 from tests.support.programs import main
 from tests.support.programs.forks import child_result, fork

@@ -238,7 +238,7 @@ def raised_by(call, *arguments):
 
 def create(expression, url):
     """Evaluate an expression. Its ``host`` and ``port`` are those of the first server in the URL."""
-    for module in ("sql", "zookeeper"):
+    for module in ("read_write", "sql", "zookeeper"):
         if f".{module}." in expression:
             import_module(f"redbolt.{module}")
             import_module(f"redbolt.asyncio.{module}")

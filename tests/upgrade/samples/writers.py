@@ -84,7 +84,7 @@ def waiter(url):
 @since("0.11.0")
 def redis_py_waiter(url):
     import_module("redbolt.compat").install()
-    import_module("redbolt._waiting.crowds").Crowd.until_ns = 1 << 62  # every key counts as crowded
+    import_module("redbolt.compat.redis_py._turns").Crowd.until_ns = 1 << 62  # every key counts as crowded
     client = redis.from_url(url)
     client.set("crowded", "token", ex=HOUR)
     threading.Thread(target=client.lock("crowded").acquire).start()

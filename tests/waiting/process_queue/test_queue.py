@@ -11,8 +11,8 @@ import pytest
 import redbolt
 from redbolt import LockNotOwned, Retry
 from redbolt._base.clock import now_ns
-from redbolt._waiting import wait_loop
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.waiting import wait_loop
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually
@@ -143,7 +143,7 @@ def test_stall_checker_wakes_the_first_waiter_if_the_holder_never_releases(
     """A hand-off does not wake the waiter that becomes first, so only the stall checker can wake it."""
     timeout = 0.3 * SLACK
     for module in ("wait_loop", "queue"):
-        monkeypatch.setattr(f"redbolt._waiting.{module}.HAND_OFF_WAIT_NS", int(timeout * 1e9))
+        monkeypatch.setattr(f"redbolt._locks.redis.waiting.{module}.HAND_OFF_WAIT_NS", int(timeout * 1e9))
     holder, section = Holder(deployment.lock()), HeldSection()
     waiters.join(0, inside=section)
     waiters.join(1, deployment.lock(timeout=0.5 * SLACK), keep=True)

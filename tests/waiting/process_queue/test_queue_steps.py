@@ -12,12 +12,12 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import LockSpec
-from redbolt._redis.commands import RELEASE
-from redbolt._waiting.lock_registry import LockRegistry
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Waiter
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.waiting.lock_registry import LockRegistry
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.drivers import LockSpec
+from redbolt._redis.protocol.commands import RELEASE
 from redbolt.local import LocalNode
 from tests.support.deployments import NAME
 from tests.support.requests import InBackground

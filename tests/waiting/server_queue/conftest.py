@@ -2,7 +2,7 @@
 
 import pytest
 
-from redbolt._waiting import server_queue
+from redbolt._locks.redis.waiting import server_queue
 from tests.support.actors import APIS
 from tests.support.contenders import Contenders
 

@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 import redbolt
-from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS
+from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS
 from tests.support.actors import APIS
 from tests.support.contenders import Contenders
 from tests.support.proxy import FaultProxy

@@ -1,5 +1,5 @@
 """Pipelined acquire: the next waiter's attempt blocks on the server. See
-`redbolt._waiting.pipelined_acquire`.
+`redbolt._locks.redis.waiting.pipelined_acquire`.
 """
 
 import signal
@@ -14,7 +14,7 @@ import redis
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._waiting import pipelined_acquire
+from redbolt._locks.redis.waiting import pipelined_acquire
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.support.actors import Actors
 from tests.support.clients import eventually, raw
@@ -28,8 +28,8 @@ pytestmark = pytest.mark.usefixtures("notifications_only", "stays_hot")
 
 @pytest.fixture
 def stays_hot(monkeypatch):
-    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
-    monkeypatch.setattr("redbolt._operations.contended_fast_path.STALE_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.queue.HOT_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._locks.redis.operations.contended_fast_path.STALE_NS", 60_000_000_000)
 
 
 @pytest.fixture
@@ -365,8 +365,8 @@ def test_pipelined_acquires_keep_mutual_exclusion_with_sentinel_and_cluster(engi
 
 WAITER = """
 import sys, redbolt
-from redbolt._operations import contended_fast_path
-from redbolt._waiting import pipelined_acquire, queue, server_queue
+from redbolt._locks.redis.operations import contended_fast_path
+from redbolt._locks.redis.waiting import pipelined_acquire, queue, server_queue
 
 pipelined_acquire._POP_SECONDS, pipelined_acquire._ALLOWANCE_NS = b"20", 20 * 10**9
 server_queue.BEHIND_MS = 60_000, 120_000

@@ -6,7 +6,7 @@ import gc
 import pytest
 
 from redbolt._base.clock import now_ns
-from redbolt._waiting.server_queue import Ticket
+from redbolt._locks.redis.waiting.server_queue import Ticket
 from tests.support.clients import eventually
 from tests.support.contenders import ENTRIES, TICKETS, WAIT_TIMEOUT
 

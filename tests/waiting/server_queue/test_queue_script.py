@@ -3,7 +3,7 @@
 import pytest
 import redis
 
-from redbolt._redis.command_definition import source_of
+from redbolt._redis.protocol.command_definition import source_of
 from tests.support.contenders import ENTRIES, TICKETS
 from tests.support.monitor import Monitor
 

@@ -5,7 +5,7 @@ time.
 import pytest
 
 import redbolt
-from redbolt._waiting import key_watch, turn_limits
+from redbolt._locks.redis.waiting import key_watch, turn_limits
 from tests.support.clients import eventually
 from tests.support.contenders import WAIT_TIMEOUT
 from tests.support.deployments import command_calls

@@ -4,7 +4,7 @@ import pytest
 from redis.crc import key_slot
 
 from redbolt import LockLost
-from redbolt._waiting import server_queue
+from redbolt._locks.redis.waiting import server_queue
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.clients.test_cluster import SlotMove
 from tests.support.clients import eventually, raw
@@ -213,7 +213,7 @@ def test_all_waiters_acquire_before_and_after_a_sentinel_failover(contenders, mo
 def test_contended_locks_reenter_but_only_reentrant_lock_takes_the_fast_path(
     contenders, monkeypatch, lock_type
 ):
-    monkeypatch.setattr("redbolt._waiting.queue.HOT_NS", 60_000_000_000)
+    monkeypatch.setattr("redbolt._locks.redis.waiting.queue.HOT_NS", 60_000_000_000)
     contenders.lock_type = lock_type
     holder, other = contenders.holder(), contenders.waiter()
     holder.release()

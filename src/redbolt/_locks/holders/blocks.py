@@ -20,14 +20,14 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from redbolt._base.interpreter import exit_stack_of, get_frame
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.fields import BlockFields
-from redbolt._holders.lease_protocol import AnyLease
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.fields import BlockFields
+from redbolt._locks.holders.lease_protocol import AnyLease
 from redbolt.errors import LockLost
 
 if TYPE_CHECKING:
-    from redbolt._holders.callers import Caller, OwnableLock
-    from redbolt.lease import Lease
+    from redbolt._locks.holders.callers import Caller, OwnableLock
+    from redbolt._locks.holders.lease import Lease
 
 __all__ = [
     "WRAPPER_FUNCTIONS", "Block", "anchor_of_block", "begin_block", "block_of_destroyed_task",
@@ -44,10 +44,10 @@ class Block[LeaseT: AnyLease = Lease](BlockFields):
         caller: the thread or task that began it.
         lease: the lease that it owns; None if an overridden or mocked ``acquire`` has reported success
             without one.
-        watch: ends the block if its exit is interrupted; see `redbolt._holders.with_statements`.
+        watch: ends the block if its exit is interrupted; see `redbolt._locks.holders.with_statements`.
     """
 
-    __slots__ = ()  # declare new fields in `redbolt._holders.fields`
+    __slots__ = ()  # declare new fields in `redbolt._locks.holders.fields`
 
     def __init__(self, anchor: object, caller: Caller) -> None:
         self.anchor = anchor

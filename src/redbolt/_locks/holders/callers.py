@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from redbolt._base import process
 from redbolt._base.interpreter import running_loop
-from redbolt._clients.server_identity import aliases_of
-from redbolt._engine import Engine
-from redbolt._holders.blocks import Block, is_inside
-from redbolt._holders.lease_protocol import AnyLease
-from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.units_of_work import note_request, warn_if_shared
+from redbolt._locks.holders.blocks import Block, is_inside
+from redbolt._locks.holders.lease_protocol import AnyLease
+from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.holders.units_of_work import note_request, warn_if_shared
+from redbolt._redis.clients.server_identity import aliases_of
+from redbolt._redis.engine import Engine
 
 if TYPE_CHECKING:
-    from redbolt._engine.drivers import Sender
-    from redbolt._operations.steps_protocol import LockSteps
-    from redbolt._waiting.waiter import Waiter
-    from redbolt.lease import Lease
+    from redbolt._locks.holders.lease import Lease
+    from redbolt._locks.redis.operations.steps_protocol import LockSteps
+    from redbolt._locks.redis.waiting.waiter import Waiter
+    from redbolt._redis.engine.drivers import Sender
 
 __all__ = [
     "ANY_OWNER",
@@ -67,7 +67,7 @@ class OwnableLock[LeaseT: AnyLease = Lease](Protocol):
 
     @property
     def _lock_steps(self) -> LockSteps | None:
-        """`redbolt._operations.steps`, or its Cython implementation; None on other backends."""
+        """`redbolt._locks.redis.operations.steps`, or its Cython implementation; None on other backends."""
 
     def _current_caller(self) -> Caller:
         """Return the calling thread or task."""

@@ -12,10 +12,10 @@ from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base.weak import SideTable
-from redbolt._holders.callers import Caller, lease_of
+from redbolt._locks.holders.callers import Caller, lease_of
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
 
 __all__ = ["acquire_numbers", "assign_acquire_number", "holding_ancestor"]
 

@@ -16,9 +16,9 @@ from typing import Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER
 from redbolt._base.long_waits import DEADLOCK_WARNING_NS
-from redbolt._holders.callers import Caller
-from redbolt._holders.lease_protocol import AnyLease
-from redbolt._holders.units_of_work import all_transaction_leases, current_request
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.lease_protocol import AnyLease
+from redbolt._locks.holders.units_of_work import all_transaction_leases, current_request
 from redbolt.errors import quoted
 
 __all__ = ["DeadlockCheck", "lease_sources", "multi_lock_began_ns"]

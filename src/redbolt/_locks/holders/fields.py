@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt._engine.choice import choose, load
+from redbolt._redis.engine.choice import choose, load
 
 if TYPE_CHECKING:
     import weakref
     from collections.abc import Callable
 
-    from redbolt._engine import Engine, Renewal, Votes
-    from redbolt._holders.callers import Caller, ReentryName
-    from redbolt._holders.reports import EndEvent
-    from redbolt._operations.lock_protocols import RedisLock
-    from redbolt._waiting.lock_registry import LockRegistry, QueueKey
-    from redbolt.lease import Hold, Lease, Terms
+    from redbolt._locks.holders.callers import Caller, ReentryName
+    from redbolt._locks.holders.lease import Hold, Lease, Terms
+    from redbolt._locks.holders.reports import EndEvent
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.waiting.lock_registry import LockRegistry, QueueKey
+    from redbolt._redis.engine import Engine, Renewal, Votes
 
 __all__ = ["LEASE_FIELDS", "USES_NATIVE_FIELDS", "BlockFields", "LeaseFields"]
 
@@ -99,7 +99,7 @@ class PureLeaseFields:
         self.receipt_key = b""  # the key under which the server stores the release's reply, or empty
         self.release_unknown = False  # a release has begun, and its result is unknown
         self._awaits_retry = False  # that release has failed, and no call has begun to retry it
-        self._loss_code = 0  # the reason of a known loss; see `redbolt._engine.Renewal.lost`
+        self._loss_code = 0  # the reason of a known loss; see `redbolt._redis.engine.Renewal.lost`
         self._is_written_off = False  # the lease is lost, and its holder has released it
         self._is_handed_off = False
         self._end_event: EndEvent | None = None

@@ -24,9 +24,9 @@ from typing import Any, Final, Protocol
 
 from redbolt._base import process
 from redbolt._base.interpreter import get_frame, has_finished, is_run_by_contextlib, running_generators
-from redbolt._holders import periodic_checks
-from redbolt._holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
-from redbolt._holders.lease_protocol import AnyLease
+from redbolt._locks.holders import periodic_checks
+from redbolt._locks.holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
+from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = [
     "GeneratorLock",

@@ -10,9 +10,9 @@ from types import FrameType, TracebackType
 from typing import Any, Final, Protocol
 
 from redbolt._base.interpreter import awaited_generators, is_suspended_at_yield
-from redbolt._holders.generators import GeneratorStep
-from redbolt._holders.tasks import calling_task, running_task
-from redbolt._holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._locks.holders.generators import GeneratorStep
+from redbolt._locks.holders.tasks import calling_task, running_task
+from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
 from redbolt.errors import LockLost
 
 __all__ = ["AwaitableLoss", "BlockGuard"]

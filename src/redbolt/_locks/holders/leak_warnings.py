@@ -11,7 +11,7 @@ from typing import Any
 
 from redbolt._base import process
 from redbolt._base.interpreter import get_frame
-from redbolt._holders.labels import is_library
+from redbolt._locks.holders.labels import is_library
 from redbolt.errors import quoted
 
 __all__ = ["expect_release", "expected_releases", "forget", "on_freed", "warn"]

@@ -3,7 +3,7 @@
 Rules:
 
 1. A lease is modified only by its own methods and their Cython equivalents in ``_core/steps.pxi``.
-   Methods shared with the other backends are in `redbolt._holders.lease_protocol.StoredLease`.
+   Methods shared with the other backends are in `redbolt._locks.holders.lease_protocol.StoredLease`.
 2. The state is derived from the fields rather than stored, because the holder, the background thread and the
    passage of time all change it without a mutex.
 3. A signal handler may raise before or after any call. Fields that must change together are therefore set
@@ -59,19 +59,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from redbolt._base import process
 from redbolt._base.arguments import Seconds, as_seconds
 from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
-from redbolt._engine import Renewal, Settings, Votes, WakeEvent
-from redbolt._engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
-from redbolt._engine.settings import Grant
-from redbolt._holders import leak_warnings
-from redbolt._holders.fields import LEASE_FIELDS, LeaseFields
-from redbolt._holders.lease_protocol import StoredLease
+from redbolt._locks.holders import leak_warnings
+from redbolt._locks.holders.fields import LEASE_FIELDS, LeaseFields
+from redbolt._locks.holders.lease_protocol import StoredLease
+from redbolt._redis.engine import Renewal, Settings, Votes, WakeEvent
+from redbolt._redis.engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
+from redbolt._redis.engine.settings import Grant
 from redbolt.errors import LockError
 
 if TYPE_CHECKING:
-    from redbolt._holders.callers import Caller
-    from redbolt._holders.reports import EndEvent
-    from redbolt._operations.lock_protocols import RedisLock
-    from redbolt._waiting.lock_registry import QueueKey
+    from redbolt._locks.holders.callers import Caller
+    from redbolt._locks.holders.reports import EndEvent
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.waiting.lock_registry import QueueKey
 
 __all__ = ["Lease", "Lost", "State"]
 
@@ -179,7 +179,7 @@ class Hold(NamedTuple):
 
 
 class TokenGrant(Grant, Protocol):
-    """The fields that a lease reads from a granted acquire request; see `redbolt._engine.Votes`."""
+    """The fields that a lease reads from a granted acquire request; see `redbolt._redis.engine.Votes`."""
 
     @property
     def token(self) -> bytes: ...
@@ -209,7 +209,7 @@ class Lease(LeaseFields, StoredLease):
         fence: the fencing token, if the lock was created with ``fence=True``; else None.
     """
 
-    __slots__ = ("__weakref__",)  # add new fields to `redbolt._holders.fields`
+    __slots__ = ("__weakref__",)  # add new fields to `redbolt._locks.holders.fields`
 
     def __init__(
         self,
@@ -517,7 +517,7 @@ class Lease(LeaseFields, StoredLease):
         if self._valid_until_ns:  # another thread may have ended the lease since the reply
             self._valid_until_ns = valid_until_ns
 
-    # ---- internal: late writes; see `redbolt._operations.ttl_write` ----
+    # ---- internal: late writes; see `redbolt._locks.redis.operations.ttl_write` ----
 
     def _note_write(self, ends_ns: int, may_shorten: bool) -> bool:
         """Record that a write asks for this end. Return whether it shortens the lease: it may do so, and an
@@ -564,7 +564,7 @@ class Lease(LeaseFields, StoredLease):
     def _start_renewal(
         self, terms: Terms, settings: Settings, grant: Grant, until_ns: int, wake_event: WakeEvent
     ) -> Renewal:
-        """Start renewing or monitoring the lease in the background; see `redbolt._engine.Engine.renew`."""
+        """Start renewing or monitoring the lease in the background; see `Engine.renew`."""
         self.renewal = self._engine.renew(self.key, self.value, settings, grant, until_ns, wake_event)
         self.renewal_terms = terms
         return self.renewal

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Sized
 
-    from redbolt._holders.blocks import Block
-    from redbolt._holders.callers import Caller, ReentryName
+    from redbolt._locks.holders.blocks import Block
+    from redbolt._locks.holders.callers import Caller, ReentryName
 
 __all__ = ["AnyLease", "StoredLease"]
 
@@ -52,13 +52,13 @@ class StoredLease:
 
     def _adjust_block_count(self, change: int) -> None:
         """Adjust the ``with`` block count without opening a block;
-        see `redbolt._holders.blocks.hide_lease`.
+        see `redbolt._locks.holders.blocks.hide_lease`.
         """
         self.blocks += change
 
 
 class AnyLease(Protocol):
-    """A `redbolt.Lease` or a `redbolt._sessions.claims.Claim`. In this package, "lease" stands for both.
+    """A `redbolt.Lease` or a `_locks.sessions.claims.Claim`. In this package, "lease" stands for both.
 
     Attributes:
         key: the lock's name on the servers.
@@ -67,7 +67,7 @@ class AnyLease(Protocol):
         count: the reentrancy count: the number of acquires not yet released.
         blocks: how many of these acquires belong to open ``with`` blocks.
         release_unknown: whether a release has begun whose result is unknown.
-        _caller, _holder_key: where the lease is stored; see `redbolt._holders.callers.store_lease`.
+        _caller, _holder_key: where the lease is stored; see `redbolt._locks.holders.callers.store_lease`.
     """
 
     key: bytes

@@ -11,7 +11,7 @@ from redbolt._base.clock import now_ns
 from redbolt.errors import quoted
 
 if TYPE_CHECKING:
-    from redbolt.lease import Lease
+    from redbolt._locks.holders.lease import Lease
 
 __all__ = ["explain_loss", "log_loss", "missing_token_reason"]
 

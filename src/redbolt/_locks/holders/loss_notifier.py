@@ -15,10 +15,10 @@ from typing import Final
 from redbolt._base import process
 from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
-from redbolt._engine import Engine, WakeEvent
-from redbolt._holders.loss_messages import explain_loss
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._redis.engine import Engine, WakeEvent
 from redbolt.errors import quoted
-from redbolt.lease import Lease
 
 __all__ = ["LossNotifier", "OnLost", "loss_notifier_for"]
 

@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.deadlocks import multi_lock_began_ns
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.deadlocks import multi_lock_began_ns
 from redbolt.errors import LockError
 
 __all__ = ["Group", "MemberOperations", "WaitLimits", "acquire_all", "refused_member", "release_all"]

@@ -5,9 +5,9 @@ from typing import Any, Final, Protocol, cast
 
 from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt._base.signatures import constructor_of
-from redbolt._clients.valkey_errors import DEFAULT_ERRORS, Errors
-from redbolt._holders.multi import WaitLimits
-from redbolt._holders.release_errors import report_release_error
+from redbolt._locks.holders.multi import WaitLimits
+from redbolt._locks.holders.release_errors import report_release_error
+from redbolt._redis.clients.valkey_errors import DEFAULT_ERRORS, Errors
 from redbolt.errors import LockError, LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "resolve_wait_limits"]

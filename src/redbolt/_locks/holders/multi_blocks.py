@@ -6,12 +6,19 @@ from collections.abc import Callable, Iterable, Sequence
 from types import MethodType
 from typing import Any, Protocol
 
-from redbolt._holders.blocks import Block, begin_block, find_block, forget_block, hide_lease, unhide_lease
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import Caller, OwnableLock, lease_for_block, lease_of
-from redbolt._holders.lease_protocol import AnyLease
-from redbolt._holders.multi import release_all
-from redbolt._holders.with_statements import watch_block
+from redbolt._locks.holders.blocks import (
+    Block,
+    begin_block,
+    find_block,
+    forget_block,
+    hide_lease,
+    unhide_lease,
+)
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.callers import Caller, OwnableLock, lease_for_block, lease_of
+from redbolt._locks.holders.lease_protocol import AnyLease
+from redbolt._locks.holders.multi import release_all
+from redbolt._locks.holders.with_statements import watch_block
 from redbolt.errors import LockError
 
 __all__ = ["begin_blocks", "end_blocks", "remove_watches"]
@@ -94,7 +101,7 @@ def end_blocks[LeaseT: AnyLease](
 
 def remove_watches[LeaseT: AnyLease](blocks: Iterable[Block[LeaseT] | None]) -> None:
     """Cancel the interrupt cleanup of blocks whose exit has completed; see
-    `redbolt._holders.with_statements`.
+    `redbolt._locks.holders.with_statements`.
     """
     for block in blocks:
         if block is not None:

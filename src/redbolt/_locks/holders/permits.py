@@ -9,8 +9,8 @@ from typing import Protocol, Self
 
 from redbolt._base import process
 from redbolt._base.background import real_rlock
-from redbolt._holders.callers import Caller, OwnableLock
-from redbolt._holders.lease_protocol import AnyLease
+from redbolt._locks.holders.callers import Caller, OwnableLock
+from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = ["PermitReservation", "next_permit", "permits_mutex"]
 

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbolt._base.clock import now_ns
 from redbolt._base.events import CountedWait, Source, What, is_notifying, report, report_span
-from redbolt._engine import Renewal
-from redbolt._engine.drivers import Operation
-from redbolt._holders.loss_messages import explain_loss
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._redis.engine import Renewal
+from redbolt._redis.engine.drivers import Operation
 from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
-from redbolt.lease import Lease
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
 
 __all__ = [
     "EndEvent",

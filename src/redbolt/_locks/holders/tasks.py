@@ -14,22 +14,22 @@ from redbolt._base import process
 from redbolt._base.arguments import Seconds
 from redbolt._base.interpreter import running_generators, running_loop
 from redbolt._base.shields import ShieldIds, enclosing_shields
-from redbolt._engine import Engine
-from redbolt._engine.event_loop import STATE_ATTRIBUTE, Loop, LoopEngine, current, loop_engine
-from redbolt._holders.callers import Caller, Lifetime
-from redbolt._holders.generators import (
+from redbolt._locks.holders.callers import Caller, Lifetime
+from redbolt._locks.holders.generators import (
     GeneratorLock,
     GeneratorStep,
     holds_by_lease,
     is_held_by_running_generator,
 )
-from redbolt._holders.lease_protocol import AnyLease
-from redbolt._holders.loss_notifier import OnLost, loss_notifier_for
+from redbolt._locks.holders.lease import Lease, Loss
+from redbolt._locks.holders.lease_protocol import AnyLease
+from redbolt._locks.holders.loss_notifier import OnLost, loss_notifier_for
+from redbolt._redis.engine import Engine
+from redbolt._redis.engine.event_loop import STATE_ATTRIBUTE, Loop, LoopEngine, current, loop_engine
 from redbolt.errors import quoted
-from redbolt.lease import Lease, Loss
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
 
 __all__ = [
     "NO_TASK_MESSAGE",

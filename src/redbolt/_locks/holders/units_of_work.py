@@ -15,9 +15,9 @@ from redbolt._base import process
 from redbolt._base.interpreter import get_frame, pool_job_of, running_loop
 from redbolt._base.log import warn_once
 from redbolt._base.weak import SideTable
-from redbolt._holders.blocks import is_inside
-from redbolt._holders.lease_protocol import AnyLease
-from redbolt.lease import Lease
+from redbolt._locks.holders.blocks import is_inside
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = [
     "all_transaction_leases", "current_request", "note_request", "note_transaction_lease",

@@ -17,9 +17,9 @@ from typing import Any, Final, cast
 
 from redbolt._base.greenlets import original
 from redbolt._base.interpreter import bind, get_frame, is_in_with_instruction
-from redbolt._holders.blocks import Block, forget_block
-from redbolt._holders.callers import Caller
-from redbolt._holders.generators import is_used_by_generator
+from redbolt._locks.holders.blocks import Block, forget_block
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.generators import is_used_by_generator
 from redbolt.errors import LockError
 
 __all__ = [

@@ -10,10 +10,15 @@ from typing import ClassVar, NamedTuple, Protocol
 from redbolt._base import process
 from redbolt._base.background import call_in_foreground
 from redbolt._base.clock import now_ns
-from redbolt._holders import leak_warnings
-from redbolt._holders.loss_messages import log_loss
-from redbolt._holders.release_outcome import UNCONFIRMED_REASON, Outcome, ReleaseEvidence, classify_release
-from redbolt._sessions.workers import BlockingSteps, WakeUpEvent, Workers
+from redbolt._locks.holders import leak_warnings
+from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.release_outcome import (
+    UNCONFIRMED_REASON,
+    Outcome,
+    ReleaseEvidence,
+    classify_release,
+)
+from redbolt._locks.sessions.workers import BlockingSteps, WakeUpEvent, Workers
 from redbolt.errors import LockLost, ReleaseUnconfirmed, quoted
 
 __all__ = [

@@ -11,16 +11,16 @@ from redbolt._base.arguments import Seconds, check_bool, check_callback, key_byt
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import read_label
-from redbolt._holders.blocks import Block
-from redbolt._holders.callers import Caller, ReentryName, lease_of
-from redbolt._holders.labels import Holder
-from redbolt._holders.loss_messages import log_loss
-from redbolt._holders.multi_base import resolve_wait_limits
-from redbolt._holders.permits import next_permit
-from redbolt._holders.release_reminder import add_release_reminder
+from redbolt._locks.holders.blocks import Block
+from redbolt._locks.holders.callers import Caller, ReentryName, lease_of
+from redbolt._locks.holders.labels import Holder
+from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.multi_base import resolve_wait_limits
+from redbolt._locks.holders.permits import next_permit
+from redbolt._locks.holders.release_reminder import add_release_reminder
+from redbolt._locks.sessions.backend import PendingAcquire, SessionBackend, SessionGrant
+from redbolt._locks.sessions.claims import Claim
 from redbolt._old_pickles import session_lock_state
-from redbolt._sessions.backend import PendingAcquire, SessionBackend, SessionGrant
-from redbolt._sessions.claims import Claim
 from redbolt.errors import LockError, LockLost, LockTimeout, quoted
 
 __all__ = ["SessionBase", "unknown_keyword_error"]
@@ -133,7 +133,7 @@ class SessionBase(OptionGuardMixin):
 
     @property
     def _entry_kind(self) -> str:
-        """The kind of entry that this lock creates on the servers; see `redbolt._sessions.backend.Entry`."""
+        """The kind of entry that this lock creates on the servers; see `_locks.sessions.backend.Entry`."""
         return "lock"
 
     @property
@@ -146,7 +146,7 @@ class SessionBase(OptionGuardMixin):
         return {self._hosts: fault} if fault else {}
 
     def _init_holder_state(self) -> None:
-        """Initialise the attributes that `redbolt._holders.callers.OwnableLock` requires."""
+        """Initialise the attributes that `redbolt._locks.holders.callers.OwnableLock` requires."""
         self._own_leases: dict[int, Claim] = {}
         self._open_blocks: list[Block[Claim]] = []
         self._owners_entering_blocks: set[int] = set()

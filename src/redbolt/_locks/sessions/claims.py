@@ -1,4 +1,4 @@
-"""Tracks which thread or task holds a lock. `Claim` implements `redbolt._holders.lease_protocol.AnyLease`."""
+"""Tracks which thread or task holds a lock. `Claim` implements `_locks.holders.lease_protocol.AnyLease`."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from redbolt._base import process
 from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns
 from redbolt._base.log import ErrorGuard
-from redbolt._holders.lease_protocol import StoredLease
-from redbolt._holders.loss_messages import log_loss
-from redbolt._sessions.backend import SessionGrant
-from redbolt._sessions.workers import WorkerPool
+from redbolt._locks.holders.lease_protocol import StoredLease
+from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.sessions.backend import SessionGrant
+from redbolt._locks.sessions.workers import WorkerPool
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
@@ -53,7 +53,7 @@ class Claim(StoredLease):
         self.owner = owner
         self.count = 1
         self.blocks = 0
-        self._is_of_block = is_of_block  # only for permits; see `redbolt._holders.permits.next_permit`
+        self._is_of_block = is_of_block  # only for permits; see `redbolt._locks.holders.permits.next_permit`
         self._holder_key = 0
         self.found_lost = False
         self.is_disowned = False

@@ -1,4 +1,4 @@
-"""Acquire, release and ``with`` logic for threads and tasks. It follows the rules of `redbolt._holders`."""
+"""Acquire, release and ``with`` logic for threads and tasks. It follows the rules of `_locks.holders`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from redbolt._base import events, process
 from redbolt._base.arguments import Seconds
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
-from redbolt._holders import leak_warnings
-from redbolt._holders.blocks import (
+from redbolt._locks.holders import leak_warnings
+from redbolt._locks.holders.blocks import (
     Block,
     begin_block,
     block_of_destroyed_task,
@@ -23,18 +23,18 @@ from redbolt._holders.blocks import (
     release_block,
     unhide_lease,
 )
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
-from redbolt._holders.deadlocks import DeadlockCheck, lease_sources
-from redbolt._holders.labels import call_site_label
-from redbolt._holders.permits import PermitReservation, next_permit, permits_mutex
-from redbolt._holders.release_errors import report_release_error
-from redbolt._holders.reports import outcome_of_release, report_failure
-from redbolt._holders.with_statements import watch_block
-from redbolt._sessions.backend import PendingAcquire, SessionGrant
-from redbolt._sessions.base import SessionBase
-from redbolt._sessions.claims import Claim
-from redbolt._sessions.workers import BlockingSteps, run_blocking_steps
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
+from redbolt._locks.holders.deadlocks import DeadlockCheck, lease_sources
+from redbolt._locks.holders.labels import call_site_label
+from redbolt._locks.holders.permits import PermitReservation, next_permit, permits_mutex
+from redbolt._locks.holders.release_errors import report_release_error
+from redbolt._locks.holders.reports import outcome_of_release, report_failure
+from redbolt._locks.holders.with_statements import watch_block
+from redbolt._locks.sessions.backend import PendingAcquire, SessionGrant
+from redbolt._locks.sessions.base import SessionBase
+from redbolt._locks.sessions.claims import Claim
+from redbolt._locks.sessions.workers import BlockingSteps, run_blocking_steps
 from redbolt.errors import LockError, LockLost, LockNotOwned, quoted
 
 __all__ = ["SessionLock", "hold_count"]
@@ -379,7 +379,7 @@ class SessionLock(SessionBase):
         block.watch = None
 
     def _end_interrupted_block(self, block: Block[Claim], count: int) -> None:
-        """Release the lock if an interrupt cut ``__exit__`` short; see `redbolt._holders.with_statements`."""
+        """Release the lock if an interrupt cut ``__exit__`` short; see `_locks.holders.with_statements`."""
         forget_block(self, block)
         if block.lease is not None:
             self._abandon_claim(block.lease, count if block.caller.is_thread else 1)

@@ -7,13 +7,13 @@ from types import MethodType
 from typing import Any
 
 from redbolt._base.arguments import Seconds
-from redbolt._holders.blocks import Block
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.multi import MemberOperations, acquire_all, refused_member, release_all
-from redbolt._holders.multi_base import MultiLockBase
-from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._sessions.claims import Claim
-from redbolt._sessions.lock_algorithms import SessionLock
+from redbolt._locks.holders.blocks import Block
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.multi import MemberOperations, acquire_all, refused_member, release_all
+from redbolt._locks.holders.multi_base import MultiLockBase
+from redbolt._locks.holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._locks.sessions.claims import Claim
+from redbolt._locks.sessions.lock_algorithms import SessionLock
 from redbolt.errors import LockError
 
 __all__ = ["MultiBase"]

@@ -13,21 +13,21 @@ from typing import Any, Final, Self, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import NoOptions
-from redbolt._holders.blocks import anchor_of_block
-from redbolt._holders.call_drivers import CallGenerator, await_calls
-from redbolt._holders.callers import Caller
-from redbolt._holders.generators import GeneratorStep
-from redbolt._holders.guard import BlockGuard
-from redbolt._holders.labels import Holder
-from redbolt._holders.tasks import NO_TASK_MESSAGE, caller_for, calling_task, holding_task, running_task
-from redbolt._holders.with_statements import exit_of_statement, watched_exit
-from redbolt._sessions.backend import PendingAcquire, SessionGrant
-from redbolt._sessions.base import unknown_keyword_error
-from redbolt._sessions.claims import Claim
-from redbolt._sessions.lock_algorithms import SessionLock
-from redbolt._sessions.multi import MultiBase
-from redbolt._sessions.threads import Lost as ThreadLost
-from redbolt._sessions.workers import BlockingSteps, ResultCallback, SteppedAcquire
+from redbolt._locks.holders.blocks import anchor_of_block
+from redbolt._locks.holders.call_drivers import CallGenerator, await_calls
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.generators import GeneratorStep
+from redbolt._locks.holders.guard import BlockGuard
+from redbolt._locks.holders.labels import Holder
+from redbolt._locks.holders.tasks import NO_TASK_MESSAGE, caller_for, calling_task, holding_task, running_task
+from redbolt._locks.holders.with_statements import exit_of_statement, watched_exit
+from redbolt._locks.sessions.backend import PendingAcquire, SessionGrant
+from redbolt._locks.sessions.base import unknown_keyword_error
+from redbolt._locks.sessions.claims import Claim
+from redbolt._locks.sessions.lock_algorithms import SessionLock
+from redbolt._locks.sessions.multi import MultiBase
+from redbolt._locks.sessions.threads import Lost as ThreadLost
+from redbolt._locks.sessions.workers import BlockingSteps, ResultCallback, SteppedAcquire
 from redbolt.errors import LockError, LockLost
 
 __all__ = ["Lost", "TaskLock", "TaskMultiLock", "run_for_caller"]

@@ -9,16 +9,16 @@ from typing import Any, Self, Unpack
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.signatures import NoOptions
-from redbolt._holders.blocks import anchor_of_block
-from redbolt._holders.call_drivers import CallGenerator, run_calls
-from redbolt._holders.callers import calling_thread
-from redbolt._holders.labels import Holder
-from redbolt._holders.with_statements import exit_of_statement, watched_exit
-from redbolt._sessions.backend import SessionGrant
-from redbolt._sessions.base import unknown_keyword_error
-from redbolt._sessions.lock_algorithms import SessionLock
-from redbolt._sessions.multi import MultiBase
-from redbolt.lease import Loss
+from redbolt._locks.holders.blocks import anchor_of_block
+from redbolt._locks.holders.call_drivers import CallGenerator, run_calls
+from redbolt._locks.holders.callers import calling_thread
+from redbolt._locks.holders.labels import Holder
+from redbolt._locks.holders.lease import Loss
+from redbolt._locks.holders.with_statements import exit_of_statement, watched_exit
+from redbolt._locks.sessions.backend import SessionGrant
+from redbolt._locks.sessions.base import unknown_keyword_error
+from redbolt._locks.sessions.lock_algorithms import SessionLock
+from redbolt._locks.sessions.multi import MultiBase
 
 __all__ = ["Lost", "ThreadLock", "ThreadMultiLock"]
 

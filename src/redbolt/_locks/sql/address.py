@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 from redbolt._base.versions import require_version
-from redbolt._clients.client_types import is_database
-from redbolt._clients.url_typos import parse_or_explain
-from redbolt._sql import django_connector, sqlalchemy_connector
-from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, ConnectInterface
-from redbolt._sql.dialect import Connection, Connector, Settings
-from redbolt._sql.framework_protocols import AlchemyEngine, DjangoConnection, is_django
+from redbolt._locks.sql import django_connector, sqlalchemy_connector
+from redbolt._locks.sql.connect_interface import PERCENT_ENCODING_HINT, ConnectInterface
+from redbolt._locks.sql.dialect import Connection, Connector, Settings
+from redbolt._locks.sql.framework_protocols import AlchemyEngine, DjangoConnection, is_django
+from redbolt._redis.clients.client_types import is_database
+from redbolt._redis.clients.url_typos import parse_or_explain
 from redbolt.errors import SetupError
 
 __all__ = ["Address", "occupies_pooled_connection", "read_address"]
@@ -89,7 +89,7 @@ class Address(NamedTuple):
 @lru_cache
 def _dialect(kind: str) -> ConnectInterface:
     # Import the dialect lazily, because each dialect needs its own optional driver package.
-    return import_module(f"redbolt._sql.{kind}")
+    return import_module(f"redbolt._locks.sql.{kind}")
 
 
 def read_address(database: Any, schema: str | None = None) -> Address:

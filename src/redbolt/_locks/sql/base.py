@@ -10,20 +10,20 @@ from redbolt._base.arguments import Seconds, lease_ms
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, one_server, prefix_for, schema_for, warn_of_ignored_defaults
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._clients.client_types import DatabaseClient
-from redbolt._holders.callers import Caller
-from redbolt._holders.open_transaction import warn_if_in_transaction
-from redbolt._profile.keywords import SessionKeywords
-from redbolt._sessions.backend import PendingAcquire, SessionGrant
-from redbolt._sessions.base import SessionBase
-from redbolt._sessions.jobs import OnceLock
-from redbolt._sessions.lock_algorithms import SessionLock
-from redbolt._sessions.workers import BlockingSteps
-from redbolt._sql.address import occupies_pooled_connection, read_address
-from redbolt._sql.database import database_at
-from redbolt._sql.pinned_rows import pins_by_owner
-from redbolt._sql.row import Row, RowGrant
-from redbolt._sql.schemas import check_schema
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.open_transaction import warn_if_in_transaction
+from redbolt._locks.keywords import SessionKeywords
+from redbolt._locks.sessions.backend import PendingAcquire, SessionGrant
+from redbolt._locks.sessions.base import SessionBase
+from redbolt._locks.sessions.jobs import OnceLock
+from redbolt._locks.sessions.lock_algorithms import SessionLock
+from redbolt._locks.sessions.workers import BlockingSteps
+from redbolt._locks.sql.address import occupies_pooled_connection, read_address
+from redbolt._locks.sql.database import database_at
+from redbolt._locks.sql.pinned_rows import pins_by_owner
+from redbolt._locks.sql.row import Row, RowGrant
+from redbolt._locks.sql.schemas import check_schema
+from redbolt._redis.clients.client_types import DatabaseClient
 
 __all__ = ["SqlBase"]
 

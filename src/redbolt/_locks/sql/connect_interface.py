@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol
 
-from redbolt._sql.dialect import Dialect, Settings
-from redbolt._sql.framework_protocols import DjangoConnection
+from redbolt._locks.sql.dialect import Dialect, Settings
+from redbolt._locks.sql.framework_protocols import DjangoConnection
 
 __all__ = [
     "PERCENT_ENCODING_HINT",

@@ -15,14 +15,14 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from redbolt._base.clock import now_ns
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.address import Address
-from redbolt._sql.call_thread import call_in_thread, dispose_later
-from redbolt._sql.table import Table
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.address import Address
+from redbolt._locks.sql.call_thread import call_in_thread, dispose_later
+from redbolt._locks.sql.table import Table
 from redbolt.errors import SetupError
 
 if TYPE_CHECKING:
-    from redbolt._sql.managed_connection import Session
+    from redbolt._locks.sql.managed_connection import Session
 
 __all__ = ["ConnectionOpener", "NewConnection"]
 
@@ -62,7 +62,7 @@ class NewConnection(NamedTuple):
 
 
 class ConnectionOpener:
-    """Opens connections for one `redbolt._sql.managed_connection.ManagedConnection`. Only the thread using
+    """Opens connections for one `_locks.sql.managed_connection.ManagedConnection`. Only the thread using
     the `ManagedConnection` may modify it.
 
     Attributes:

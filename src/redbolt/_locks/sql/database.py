@@ -42,15 +42,15 @@ from redbolt._base.background import BackgroundThread, call_in_foreground, real_
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import ErrorGuard
 from redbolt._base.monotonic_event import MonotonicEvent
-from redbolt._engine.registry import on_close
-from redbolt._sessions.backend import NoEffect, PendingAcquire, Unavailable
-from redbolt._sessions.workers import WorkerPool, Workers
-from redbolt._sql.address import Address
-from redbolt._sql.dialect import Conflict, Rows, Values
-from redbolt._sql.managed_connection import FailureTracker, ManagedConnection
-from redbolt._sql.priority_lock import Purpose
-from redbolt._sql.statement_relay import Relay
-from redbolt._sql.table import Table
+from redbolt._locks.sessions.backend import NoEffect, PendingAcquire, Unavailable
+from redbolt._locks.sessions.workers import WorkerPool, Workers
+from redbolt._locks.sql.address import Address
+from redbolt._locks.sql.dialect import Conflict, Rows, Values
+from redbolt._locks.sql.managed_connection import FailureTracker, ManagedConnection
+from redbolt._locks.sql.priority_lock import Purpose
+from redbolt._locks.sql.statement_relay import Relay
+from redbolt._locks.sql.table import Table
+from redbolt._redis.engine.registry import on_close
 from redbolt.errors import SetupError
 
 __all__ = ["Database", "database_at"]

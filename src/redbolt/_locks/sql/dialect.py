@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
-from redbolt._sessions.backend import Unavailable
+from redbolt._locks.sessions.backend import Unavailable
 
 __all__ = [
     "ACQUIRE_ASSIGNMENTS",

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final
 
-from redbolt._sql.connect_interface import ConnectInterface
-from redbolt._sql.framework_protocols import DjangoConnection, DjangoConnections
+from redbolt._locks.sql.connect_interface import ConnectInterface
+from redbolt._locks.sql.framework_protocols import DjangoConnection, DjangoConnections
 
 __all__ = ["SettingsSnapshot", "is_in_pooled_transaction", "unwrap", "wrapper_for_alias"]
 

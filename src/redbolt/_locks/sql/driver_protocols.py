@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol, TypeGuard
 
-from redbolt._sql.framework_protocols import AlchemyPooledConnection
+from redbolt._locks.sql.framework_protocols import AlchemyPooledConnection
 
 __all__ = [
     "AlchemyResult",

@@ -37,13 +37,13 @@ from typing import Final, Protocol
 
 from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
-from redbolt._sessions.backend import NoEffect, Unavailable
-from redbolt._sql.address import Address
-from redbolt._sql.call_thread import call_in_thread, dispose_later
-from redbolt._sql.connection_opener import ConnectionOpener, NewConnection
-from redbolt._sql.dialect import Conflict, Connection, MissingTable, Rows, Values
-from redbolt._sql.priority_lock import PriorityLock, Purpose
-from redbolt._sql.table import Table
+from redbolt._locks.sessions.backend import NoEffect, Unavailable
+from redbolt._locks.sql.address import Address
+from redbolt._locks.sql.call_thread import call_in_thread, dispose_later
+from redbolt._locks.sql.connection_opener import ConnectionOpener, NewConnection
+from redbolt._locks.sql.dialect import Conflict, Connection, MissingTable, Rows, Values
+from redbolt._locks.sql.priority_lock import PriorityLock, Purpose
+from redbolt._locks.sql.table import Table
 from redbolt.errors import SetupError
 
 __all__ = ["FailureTracker", "ManagedConnection"]
@@ -208,7 +208,7 @@ class ManagedConnection:
         purpose: Purpose,
         on_send: Callable[[int], object] | None,
     ) -> Rows:
-        """Execute one statement; see `redbolt._sql.database.Database.run`.
+        """Execute one statement; see `redbolt._locks.sql.database.Database.run`.
 
         Raises `NoEffect` if this connection `should_fall_back_to` the other.
         """

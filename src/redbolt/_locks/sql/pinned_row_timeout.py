@@ -13,7 +13,7 @@ from redbolt._base.clock import now_ns
 from redbolt.errors import LockTimeout, quoted
 
 if TYPE_CHECKING:
-    from redbolt._sql.row import Row, RowState
+    from redbolt._locks.sql.row import Row, RowState
 
 __all__ = ["check_pinned_row_timeout"]
 

@@ -21,12 +21,12 @@ from redbolt._base import process
 from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._holders.callers import Caller
-from redbolt._holders.units_of_work import UnitOfWork, current_request
-from redbolt._sessions.backend import PendingAcquire, Unavailable
-from redbolt._sql.dialect import Conflict
-from redbolt._sql.driver_protocols import is_in_transaction
-from redbolt._sql.row import Row, RowGrant
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.units_of_work import UnitOfWork, current_request
+from redbolt._locks.sessions.backend import PendingAcquire, Unavailable
+from redbolt._locks.sql.dialect import Conflict
+from redbolt._locks.sql.driver_protocols import is_in_transaction
+from redbolt._locks.sql.row import Row, RowGrant
 from redbolt.errors import LockError, quoted
 
 __all__ = ["Pin", "Transaction", "pins_by_owner", "record_pin"]

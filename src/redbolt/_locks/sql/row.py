@@ -1,4 +1,4 @@
-"""Stores a lock in a table row. `Row` implements `redbolt._sessions.backend.SessionBackend`.
+"""Stores a lock in a table row. `Row` implements `redbolt._locks.sessions.backend.SessionBackend`.
 
 An acquire and a release take two statements in total, or three for a new lock name on MySQL.
 
@@ -18,19 +18,26 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from redbolt._base.clock import NEVER, now_ns
+from redbolt._base.retry import jitter
 from redbolt._base.tokens import fresh_token, new_token
-from redbolt._holders.release_outcome import ReleaseEvidence
-from redbolt._sessions.backend import Entry, NoEffect, PendingAcquire, ReleaseSteps, SessionGrant, Unavailable
-from redbolt._sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
-from redbolt._sql.database import Database
-from redbolt._sql.dialect import Conflict, Rows, Values
-from redbolt._sql.pinned_row_timeout import check_pinned_row_timeout
-from redbolt._sql.priority_lock import Purpose
+from redbolt._locks.holders.release_outcome import ReleaseEvidence
+from redbolt._locks.sessions.backend import (
+    Entry,
+    NoEffect,
+    PendingAcquire,
+    ReleaseSteps,
+    SessionGrant,
+    Unavailable,
+)
+from redbolt._locks.sessions.workers import BlockingSteps, Workers, run_blocking_steps, timeout_start_ns
+from redbolt._locks.sql.database import Database
+from redbolt._locks.sql.dialect import Conflict, Rows, Values
+from redbolt._locks.sql.pinned_row_timeout import check_pinned_row_timeout
+from redbolt._locks.sql.priority_lock import Purpose
 from redbolt.errors import LockLost, NodesUnavailable, ReleaseUnconfirmed, SetupError, quoted
-from redbolt.retry import jitter
 
 if TYPE_CHECKING:
-    from redbolt._sql.pinned_rows import Pin
+    from redbolt._locks.sql.pinned_rows import Pin
 
 __all__ = ["Row", "RowGrant"]
 

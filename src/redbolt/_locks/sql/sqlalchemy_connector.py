@@ -8,9 +8,9 @@ from functools import partial
 from importlib import import_module
 from typing import Final
 
-from redbolt._sql.connect_interface import ConnectInterface, is_tls_option
-from redbolt._sql.dialect import Settings
-from redbolt._sql.framework_protocols import AlchemyEngine, AlchemyPool, AlchemyUrl
+from redbolt._locks.sql.connect_interface import ConnectInterface, is_tls_option
+from redbolt._locks.sql.dialect import Settings
+from redbolt._locks.sql.framework_protocols import AlchemyEngine, AlchemyPool, AlchemyUrl
 from redbolt.errors import SetupError
 
 __all__ = ["can_connect", "connect", "is_url_sufficient", "settings_from_url"]

@@ -9,8 +9,8 @@ from typing import Final
 from redbolt._base import process
 from redbolt._base.background import real_lock
 from redbolt._base.clock import now_ns
-from redbolt._sessions.backend import NoEffect, Unavailable
-from redbolt._sql.dialect import Rows
+from redbolt._locks.sessions.backend import NoEffect, Unavailable
+from redbolt._locks.sql.dialect import Rows
 
 __all__ = ["Relay"]
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from redbolt._sql.address import Address
-from redbolt._sql.dialect import TABLE, Connection
+from redbolt._locks.sql.address import Address
+from redbolt._locks.sql.dialect import TABLE, Connection
 from redbolt.errors import SetupError
 
 __all__ = ["Table"]

@@ -14,10 +14,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.loss_messages import log_loss
-from redbolt._sessions.lock_algorithms import SessionLock
-from redbolt._sql.driver_protocols import (
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.sessions.lock_algorithms import SessionLock
+from redbolt._locks.sql.driver_protocols import (
     AlchemyResult,
     Cursor,
     is_alchemy_session,
@@ -26,9 +26,9 @@ from redbolt._sql.driver_protocols import (
     is_in_transaction,
     is_pool,
 )
-from redbolt._sql.framework_protocols import is_django
-from redbolt._sql.pinned_rows import Transaction, record_pin
-from redbolt._sql.row import RowGrant
+from redbolt._locks.sql.framework_protocols import is_django
+from redbolt._locks.sql.pinned_rows import Transaction, record_pin
+from redbolt._locks.sql.row import RowGrant
 from redbolt.errors import LockError, LockLost, LockNotOwned, NodesUnavailable, quoted
 
 __all__ = ["call_and_await", "call_sync", "verify_calls"]

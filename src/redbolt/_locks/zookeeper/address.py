@@ -10,8 +10,8 @@ from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL
 
 from redbolt._base.log import warn_once
-from redbolt._clients.host_lists import HostList, format_addresses, read_host_list
-from redbolt._clients.url_typos import options_may_be_secret, parse_or_explain
+from redbolt._redis.clients.host_lists import HostList, format_addresses, read_host_list
+from redbolt._redis.clients.url_typos import options_may_be_secret, parse_or_explain
 
 __all__ = ["Address", "ServersLike", "Settings", "read_address"]
 

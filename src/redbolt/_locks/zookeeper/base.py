@@ -11,12 +11,12 @@ from redbolt._base.arguments import Seconds, check_permits, key_bytes
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_ignored_defaults
 from redbolt._base.signatures import constructor_of, lists_options
+from redbolt._locks.keywords import ZooKeeperKeywords
+from redbolt._locks.sessions.base import SessionBase
+from redbolt._locks.zookeeper.address import read_address
+from redbolt._locks.zookeeper.recipe import ParentNode, Rule, parent_path_of
+from redbolt._locks.zookeeper.session import Session, session_for
 from redbolt._old_pickles import zookeeper_lock_state
-from redbolt._profile.keywords import ZooKeeperKeywords
-from redbolt._sessions.base import SessionBase
-from redbolt._zookeeper.address import read_address
-from redbolt._zookeeper.recipe import ParentNode, Rule, parent_path_of
-from redbolt._zookeeper.session import Session, session_for
 from redbolt.errors import quoted
 
 __all__ = ["PermitsBase", "ReadWriteBase", "ZooKeeperBase"]

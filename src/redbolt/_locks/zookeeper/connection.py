@@ -22,9 +22,9 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.extras import missing_extra
-from redbolt._sessions.backend import Unavailable
-from redbolt._zookeeper.address import Settings
-from redbolt._zookeeper.validity import Validity
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.zookeeper.address import Settings
+from redbolt._locks.zookeeper.validity import Validity
 from redbolt.errors import SetupError
 
 __all__ = ["Connection"]

@@ -43,10 +43,10 @@ from kazoo.protocol.serialization import (
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._holders.release_outcome import Outcome, ReleaseEvidence, classify_release
-from redbolt._sessions.backend import Entry, PendingAcquire, ReleaseSteps, SessionGrant, Unavailable
-from redbolt._sessions.workers import BlockingSteps, Workers, time_queued_ns, timeout_start_ns
-from redbolt._zookeeper.session import BACKOFF, Session
+from redbolt._locks.holders.release_outcome import Outcome, ReleaseEvidence, classify_release
+from redbolt._locks.sessions.backend import Entry, PendingAcquire, ReleaseSteps, SessionGrant, Unavailable
+from redbolt._locks.sessions.workers import BlockingSteps, Workers, time_queued_ns, timeout_start_ns
+from redbolt._locks.zookeeper.session import BACKOFF, Session
 from redbolt.errors import NodesUnavailable
 
 __all__ = ["Contender", "ParentNode", "Rule", "parent_path_of"]

@@ -27,10 +27,10 @@ from redbolt._base import process
 from redbolt._base.background import ForegroundThread
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.log import ErrorGuard, warn_once
-from redbolt._sessions.backend import Unavailable
-from redbolt._sessions.workers import Workers, timeout_start_ns
-from redbolt._zookeeper.address import Settings
-from redbolt._zookeeper.connection import Connection
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sessions.workers import Workers, timeout_start_ns
+from redbolt._locks.zookeeper.address import Settings
+from redbolt._locks.zookeeper.connection import Connection
 from redbolt.errors import NodesUnavailable, SetupError
 
 __all__ = ["BACKOFF", "Session", "close_sessions", "session_for"]

@@ -19,9 +19,9 @@ from redis.exceptions import RedisError
 
 from redbolt._base import process
 from redbolt._base.background import helper_queue, start_helper_thread
-from redbolt._clients.discovery import PLAIN_HANDSHAKE, ConnectionSettings
-from redbolt._clients.host_lists import Address, format_addresses, read_host_list
-from redbolt._redis.server_errors import client_error_text
+from redbolt._redis.clients.discovery import PLAIN_HANDSHAKE, ConnectionSettings
+from redbolt._redis.clients.host_lists import Address, format_addresses, read_host_list
+from redbolt._redis.protocol.server_errors import client_error_text
 from redbolt.errors import is_setup_fault
 
 __all__ = [
@@ -48,7 +48,7 @@ _STAGGER_DELAY: Final = 0.25  # seconds to wait before querying the next server 
 
 @dataclass(frozen=True, slots=True)
 class ClusterSeeds:
-    """A cluster, identified by its seed addresses; see `redbolt._clients.discovery.Discovery`.
+    """A cluster, identified by its seed addresses; see `redbolt._redis.clients.discovery.Discovery`.
 
     Args:
         addresses: hosts and ports.

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from redbolt._clients.patch_detection import Origin, origin_of
+from redbolt._redis.clients.patch_detection import Origin, origin_of
 
 __all__ = ["without_library_hook"]
 

@@ -6,12 +6,12 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from redbolt._clients.tls_alerts import with_alert_reports
-from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_prompt
-from redbolt._clients.tls_port import with_plaintext_detection
-from redbolt._clients.tls_settings import TlsSettings
-from redbolt._clients.tls_setup import with_guarded_setup
 from redbolt._old_pickles import dialer_state
+from redbolt._redis.clients.tls_alerts import with_alert_reports
+from redbolt._redis.clients.tls_files import tls_settings_fault, without_passphrase_prompt
+from redbolt._redis.clients.tls_port import with_plaintext_detection
+from redbolt._redis.clients.tls_settings import TlsSettings
+from redbolt._redis.clients.tls_setup import with_guarded_setup
 
 __all__ = ["Dialer"]
 

@@ -10,8 +10,8 @@ from typing import Any, Final, Protocol
 
 from redbolt._base import process
 from redbolt._base.background import BackgroundThread, call_in_foreground
-from redbolt._clients.dialer import Dialer
-from redbolt._clients.host_lists import Address, format_addresses
+from redbolt._redis.clients.dialer import Dialer
+from redbolt._redis.clients.host_lists import Address, format_addresses
 
 __all__ = [
     "PLAIN_HANDSHAKE", "ConnectionSettings", "Discovery", "log_in_background", "log_moved_host",

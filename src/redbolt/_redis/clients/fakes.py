@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbolt._clients.dialer import Dialer
+from redbolt._redis.clients.dialer import Dialer
 
 __all__ = ["fake_settings", "is_fake"]
 

@@ -16,11 +16,11 @@ from redis.utils import str_if_bytes
 
 from redbolt._base.log import warn_once
 from redbolt._base.versions import require_version
-from redbolt._clients.cluster import ClusterSeeds, establish, open_connection
-from redbolt._clients.discovery import ConnectionSettings
-from redbolt._clients.host_lists import Address, format_addresses, identity_of
-from redbolt._clients.pinned import PinnedConnection
-from redbolt._redis.server_errors import client_error_text
+from redbolt._redis.clients.cluster import ClusterSeeds, establish, open_connection
+from redbolt._redis.clients.discovery import ConnectionSettings
+from redbolt._redis.clients.host_lists import Address, format_addresses, identity_of
+from redbolt._redis.clients.pinned import PinnedConnection
+from redbolt._redis.protocol.server_errors import client_error_text
 from redbolt.errors import is_setup_fault
 
 __all__ = ["FirstPrimary", "GlideSettings", "NamedPrimary", "read_glide_settings"]
@@ -28,7 +28,7 @@ __all__ = ["FirstPrimary", "GlideSettings", "NamedPrimary", "read_glide_settings
 
 @dataclass(frozen=True, slots=True)
 class FirstPrimary:
-    """Finds the primary in a list of servers; see `redbolt._clients.discovery.Discovery`.
+    """Finds the primary in a list of servers; see `redbolt._redis.clients.discovery.Discovery`.
 
     Args:
         addresses: hosts and ports.

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
-from redbolt._clients.urls import split_urls, warn_of_duplicate_options
+from redbolt._redis.clients.urls import split_urls, warn_of_duplicate_options
 
 __all__ = ["Address", "HostList", "format_addresses", "identity_of", "placeholder_host", "read_host_list"]
 

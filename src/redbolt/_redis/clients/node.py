@@ -13,7 +13,7 @@ from typing import Any
 from redbolt._base.connected import Connected
 from redbolt._base.log import warn_once
 from redbolt._base.system import WINDOWS
-from redbolt._clients.client_types import (
+from redbolt._redis.clients.client_types import (
     GlideConfiguration,
     RedisClient,
     describe_unsupported,
@@ -22,15 +22,15 @@ from redbolt._clients.client_types import (
     is_cluster,
     unwrap_client,
 )
-from redbolt._clients.dialer import Dialer
-from redbolt._clients.discovery import Discovery
-from redbolt._clients.host_lists import identity_of
-from redbolt._clients.key_names import PLAIN_KEY_FORM, KeyForm, is_for_asyncio, is_unmodified_client
-from redbolt._clients.server_identity import Servers, record_aliases, record_successor, servers_of
-from redbolt._clients.settings import settings_of_client, settings_of_url
-from redbolt._clients.url_typos import parse_or_explain
-from redbolt._clients.urls import as_server_list
-lazy from redbolt._clients.cluster import cluster_of_client
+from redbolt._redis.clients.dialer import Dialer
+from redbolt._redis.clients.discovery import Discovery
+from redbolt._redis.clients.host_lists import identity_of
+from redbolt._redis.clients.key_names import PLAIN_KEY_FORM, KeyForm, is_for_asyncio, is_unmodified_client
+from redbolt._redis.clients.server_identity import Servers, record_aliases, record_successor, servers_of
+from redbolt._redis.clients.settings import settings_of_client, settings_of_url
+from redbolt._redis.clients.url_typos import parse_or_explain
+from redbolt._redis.clients.urls import as_server_list
+lazy from redbolt._redis.clients.cluster import cluster_of_client
 
 __all__ = ["Node", "NodeLike"]
 

@@ -11,8 +11,8 @@ from operator import attrgetter
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
-from redbolt._clients.client_types import is_cluster
-from redbolt._clients.key_names import sends_keys_unchanged
+from redbolt._redis.clients.client_types import is_cluster
+from redbolt._redis.clients.key_names import sends_keys_unchanged
 
 __all__ = ["Origin", "origin_of", "replaced_method"]
 

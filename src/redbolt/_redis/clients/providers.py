@@ -15,7 +15,7 @@ from typing import Any, Final
 from redis.exceptions import AuthenticationError
 
 from redbolt._base.log import warn_once
-from redbolt._clients.discovery import ConnectionSettings
+from redbolt._redis.clients.discovery import ConnectionSettings
 
 __all__ = ["record_event_loop", "with_wrapped_provider"]
 

@@ -7,15 +7,15 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from typing import Any
 
-from redbolt._redis.replicas import ALL_ONLINE, ReplicaOptions
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.protocol.replicas import ALL_ONLINE, ReplicaOptions
 
 __all__ = ["ReplicatedNode", "has_required_replicas", "replicas_of", "with_replicas", "without_replicas"]
 
 
 @dataclass(frozen=True, slots=True, repr=False)
 class ReplicatedNode(Node):
-    """A node whose yes waits for its replicas; see `redbolt._redis.replicas`."""
+    """A node whose yes waits for its replicas; see `redbolt._redis.protocol.replicas`."""
 
     replicas: ReplicaOptions = ALL_ONLINE
 

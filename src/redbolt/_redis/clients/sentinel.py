@@ -1,6 +1,6 @@
 """Finds primaries through Sentinel, given a Sentinel URL or a Sentinel-managed client.
 
-The rules for lookups are in `redbolt._clients.sentinel_state`.
+The rules for lookups are in `redbolt._redis.clients.sentinel_state`.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from redis.retry import Retry
 from redbolt._base import process
 from redbolt._base.background import helper_queue, start_helper_thread
 from redbolt._base.clock import now_ns
-from redbolt._clients.discovery import PLAIN_HANDSHAKE
-from redbolt._clients.host_lists import Address, format_addresses, placeholder_host, read_host_list
-from redbolt._clients.key_names import is_for_asyncio
-from redbolt._clients.providers import with_wrapped_provider
-from redbolt._clients.sentinel_state import ANSWER_TTL_NS, Answer, PrimaryState
-from redbolt._clients.tls_alerts import with_alert_reports
-from redbolt._clients.tls_files import tls_settings_fault, without_passphrase_prompt
-from redbolt._clients.tls_setup import with_guarded_setup
-from redbolt._clients.urls import option_names, read_url
-from redbolt._redis.server_errors import client_error_text
+from redbolt._redis.clients.discovery import PLAIN_HANDSHAKE
+from redbolt._redis.clients.host_lists import Address, format_addresses, placeholder_host, read_host_list
+from redbolt._redis.clients.key_names import is_for_asyncio
+from redbolt._redis.clients.providers import with_wrapped_provider
+from redbolt._redis.clients.sentinel_state import ANSWER_TTL_NS, Answer, PrimaryState
+from redbolt._redis.clients.tls_alerts import with_alert_reports
+from redbolt._redis.clients.tls_files import tls_settings_fault, without_passphrase_prompt
+from redbolt._redis.clients.tls_setup import with_guarded_setup
+from redbolt._redis.clients.urls import option_names, read_url
+from redbolt._redis.protocol.server_errors import client_error_text
 from redbolt.errors import is_setup_fault
 
 __all__ = [
@@ -100,7 +100,7 @@ def rival_primaries(replies: list[Reply]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SentinelPrimary:
-    """A primary, identified by its Sentinel service name; see `redbolt._clients.discovery.Discovery`.
+    """A primary, identified by its Sentinel service name; see `redbolt._redis.clients.discovery.Discovery`.
 
     Args:
         name: the service name.

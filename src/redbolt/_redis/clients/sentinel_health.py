@@ -6,9 +6,9 @@ import logging
 
 from redbolt._base.background import real_lock
 from redbolt._base.clock import now_ns
-from redbolt._clients.discovery import log_in_background
-from redbolt._clients.sentinel import Reply, SentinelPrimary, rival_primaries
-from redbolt._clients.sentinel_state import ANSWER_TTL_NS
+from redbolt._redis.clients.discovery import log_in_background
+from redbolt._redis.clients.sentinel import Reply, SentinelPrimary, rival_primaries
+from redbolt._redis.clients.sentinel_state import ANSWER_TTL_NS
 
 __all__ = ["SentinelHealth"]
 

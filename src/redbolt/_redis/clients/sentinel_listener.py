@@ -1,4 +1,4 @@
-"""Keeps asking each sentinel for the primary; see `redbolt._clients.sentinel_state`.
+"""Keeps asking each sentinel for the primary; see `redbolt._redis.clients.sentinel_state`.
 
 The old primary may keep accepting writes: after a manual failover, it is demoted only seconds later.
 """
@@ -18,11 +18,11 @@ from redbolt._base.background import BackgroundThread, call_in_foreground
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
 from redbolt._base.log import ErrorGuard
-from redbolt._clients.discovery import log_in_background
-from redbolt._clients.host_lists import Address
-from redbolt._clients.sentinel import Reply, SentinelPrimary, read_address
-from redbolt._clients.sentinel_health import SentinelHealth
-from redbolt._clients.sentinel_state import ANSWER_TTL_NS
+from redbolt._redis.clients.discovery import log_in_background
+from redbolt._redis.clients.host_lists import Address
+from redbolt._redis.clients.sentinel import Reply, SentinelPrimary, read_address
+from redbolt._redis.clients.sentinel_health import SentinelHealth
+from redbolt._redis.clients.sentinel_state import ANSWER_TTL_NS
 
 __all__ = ["start_listeners", "stop_listeners"]
 

@@ -35,8 +35,8 @@ from typing import Final, NamedTuple
 
 from redbolt._base.background import real_lock
 from redbolt._base.clock import now_ns
-from redbolt._clients.discovery import log_new_primary
-from redbolt._clients.host_lists import Address
+from redbolt._redis.clients.discovery import log_new_primary
+from redbolt._redis.clients.host_lists import Address
 
 __all__ = ["ANSWER_TTL_NS", "Answer", "PrimaryState"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import Protocol
 
-from redbolt._clients.dialer import Dialer
-from redbolt._clients.discovery import Discovery
+from redbolt._redis.clients.dialer import Dialer
+from redbolt._redis.clients.discovery import Discovery
 
 __all__ = [
     "Servers",

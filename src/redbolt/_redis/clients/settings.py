@@ -18,7 +18,7 @@ from redis.connection import Connection, SSLConnection
 from redis.credentials import CredentialProvider
 from redis.exceptions import RedisError
 
-from redbolt._clients.client_types import (
+from redbolt._redis.clients.client_types import (
     connection_modules,
     describe_unsupported,
     is_client,
@@ -27,15 +27,15 @@ from redbolt._clients.client_types import (
     is_pipeline,
     library_of,
 )
-from redbolt._clients.dialer import Dialer
-from redbolt._clients.discovery import ConnectionSettings
-from redbolt._clients.fakes import fake_settings, is_fake
-from redbolt._clients.key_names import KeyForm, key_form, key_form_in_cluster
-from redbolt._clients.pinned import PinnedConnection
-from redbolt._clients.providers import with_wrapped_provider
-from redbolt._clients.tls_settings import TlsSettings
-from redbolt._clients.url_typos import options_may_be_secret
-from redbolt._clients.urls import (
+from redbolt._redis.clients.dialer import Dialer
+from redbolt._redis.clients.discovery import ConnectionSettings
+from redbolt._redis.clients.fakes import fake_settings, is_fake
+from redbolt._redis.clients.key_names import KeyForm, key_form, key_form_in_cluster
+from redbolt._redis.clients.pinned import PinnedConnection
+from redbolt._redis.clients.providers import with_wrapped_provider
+from redbolt._redis.clients.tls_settings import TlsSettings
+from redbolt._redis.clients.url_typos import options_may_be_secret
+from redbolt._redis.clients.urls import (
     HIDDEN_OPTIONS,
     check_single_url,
     normalize_url,
@@ -43,10 +43,10 @@ from redbolt._clients.urls import (
     read_url,
     warn_of_conflicts,
 )
-lazy from redbolt._clients.cluster import cluster_of_client, read_cluster_url
-lazy from redbolt._clients.cluster_hooks import without_library_hook
-lazy from redbolt._clients.glide import read_glide_settings
-lazy from redbolt._clients.sentinel import primary_of_pool, read_sentinel_url
+lazy from redbolt._redis.clients.cluster import cluster_of_client, read_cluster_url
+lazy from redbolt._redis.clients.cluster_hooks import without_library_hook
+lazy from redbolt._redis.clients.glide import read_glide_settings
+lazy from redbolt._redis.clients.sentinel import primary_of_pool, read_sentinel_url
 
 __all__ = ["settings_of_client", "settings_of_url"]
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import redis
 
-from redbolt._clients.tls_alerts import reporting_alerts
+from redbolt._redis.clients.tls_alerts import reporting_alerts
 
 __all__ = ["ignore_tls_tickets"]
 

@@ -6,9 +6,9 @@ import os
 import ssl
 from typing import Any, NamedTuple
 
-from redbolt._clients.pinned import PinnedConnection
-from redbolt._clients.tls_library import default_tls_policy
-from redbolt._clients.verify_flags import FLAG_OPTIONS, apply_flag_options
+from redbolt._redis.clients.pinned import PinnedConnection
+from redbolt._redis.clients.tls_library import default_tls_policy
+from redbolt._redis.clients.verify_flags import FLAG_OPTIONS, apply_flag_options
 
 __all__ = ["TlsSettings"]
 

@@ -14,9 +14,9 @@ from urllib.parse import parse_qs, unquote, urlencode, urlsplit
 from redis.connection import parse_url
 
 from redbolt._base.log import warn_once
-from redbolt._clients.client_types import is_database, unwrap_client
-from redbolt._clients.url_typos import fold_to_ascii, options_may_be_secret
-from redbolt._clients.verify_flags import FLAG_OPTIONS, with_flag_names
+from redbolt._redis.clients.client_types import is_database, unwrap_client
+from redbolt._redis.clients.url_typos import fold_to_ascii, options_may_be_secret
+from redbolt._redis.clients.verify_flags import FLAG_OPTIONS, with_flag_names
 
 __all__ = [
     "HIDDEN_OPTIONS",

@@ -1,7 +1,7 @@
 """The engines that talk to the servers: their contract, engine selection, and the drivers."""
 
-from redbolt._engine.choice import EngineChoice, choose, engine
-from redbolt._engine.contract import (
+from redbolt._redis.engine.choice import EngineChoice, choose, engine
+from redbolt._redis.engine.contract import (
     Engine,
     Event,
     LoopAdapter,
@@ -10,9 +10,9 @@ from redbolt._engine.contract import (
     Votes,
     WakeEvent,
 )
-from redbolt._engine.factory import engine_for, is_slot_engine, select_engine
-from redbolt._engine.registry import close_engines, engines, on_close, on_idle
-from redbolt._engine.settings import AttemptSettings, Settings
+from redbolt._redis.engine.factory import engine_for, is_slot_engine, select_engine
+from redbolt._redis.engine.registry import close_engines, engines, on_close, on_idle
+from redbolt._redis.engine.settings import AttemptSettings, Settings
 
 __all__ = [
     "AttemptSettings",

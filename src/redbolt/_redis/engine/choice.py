@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.interrupts import is_interrupt
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
 
 __all__ = ["EngineChoice", "choose", "engine", "load"]
 
@@ -25,7 +25,7 @@ class EngineChoice(NamedTuple):
         return f"{self.name} ({self.reason})"
 
 
-_ENGINE_MODULES = {"native": "redbolt._core", "pure": "redbolt._pure"}
+_ENGINE_MODULES = {"native": "redbolt._core", "pure": "redbolt._redis.pure"}
 _NOT_COMPILED_ERROR = (
     "it was not compiled. It needs CPython with the GIL, on Linux or macOS. Install a C compiler and Python's"
     " headers, and then reinstall redbolt from source, without the installer's cache"

@@ -13,13 +13,13 @@ from redbolt._base import process
 from redbolt._base.background import BackgroundThread, shared_rlock
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.log import ErrorGuard
-from redbolt._clients.cluster import SLOTS, ShardInfo, fetch_slot_map, is_dns_name
-from redbolt._clients.discovery import log_new_primary
-from redbolt._engine.registry import engines, on_close
-from redbolt._engine.slot_engine import SlotEngine
-from redbolt._engine.slot_renewal import SlotRenewal
-from redbolt._engine.topology import Address, EngineFactory, Shard
-from redbolt.node import Node
+from redbolt._redis.clients.cluster import SLOTS, ShardInfo, fetch_slot_map, is_dns_name
+from redbolt._redis.clients.discovery import log_new_primary
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.registry import engines, on_close
+from redbolt._redis.engine.slot_engine import SlotEngine
+from redbolt._redis.engine.slot_renewal import SlotRenewal
+from redbolt._redis.engine.topology import Address, EngineFactory, Shard
 
 __all__ = ["Cluster", "cluster_of"]
 

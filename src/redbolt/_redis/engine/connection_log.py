@@ -23,7 +23,7 @@ from redbolt._base import process
 from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.system import register_at_fork
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
 
 __all__ = ["STALE_SPARE", "UNUSED", "WRONG_SERVER", "finish", "note", "watch"]
 

@@ -13,7 +13,7 @@ Requests and connections
 1.  A request sends one command to every node before it reads from any. It runs in the calling thread, with
     one poll for all nodes, while other Python threads run. It ends when the votes have decided it
     (`quorum.verdict`), or ``node_timeout_ns`` after its start. An adaptive timeout is fixed when the request
-    begins, and is shortened once a quorum has answered (see `redbolt._redis.timeouts`); renewals always use
+    begins, and is shortened once a quorum has answered (see `_redis.protocol.timeouts`); renewals always use
     its upper bound. `test_all_nodes_are_written_to_before_any_is_read`,
     `test_request_ends_as_soon_as_its_verdict_is_certain`
 2.  A connection set has one connection to each node. One thread uses it for one request at a time; idle sets
@@ -110,7 +110,7 @@ Event loops
 
 Errors and idle connections
 
-15. The meaning of a server's error is read from `redbolt._redis.server_errors.ERROR_TABLE`. An error about
+15. The meaning of a server's error is read from `_redis.protocol.server_errors.ERROR_TABLE`. An error about
     the server, not the command, ends the connection; the name of the node is looked up again, and the same
     request sends its command once more on a new connection.
     `test_every_command_falls_back_to_eval_on_any_proxy_error_text`,
@@ -182,7 +182,8 @@ Requests to some of the nodes
 
 Replicas
 
-23. The yes of a `ReplicatedNode` waits for its replicas, by the rules of `redbolt._redis.replicas`. That wait
+23. The yes of a `ReplicatedNode` waits for its replicas, by the rules of `redbolt._redis.protocol.replicas`.
+That wait
     moves the deadline of rule 1. `test_yes_waits_until_the_replica_has_the_write`
 
 Restarted nodes
@@ -204,10 +205,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from redbolt._base.arguments import MAX_KEY
-from redbolt._engine.settings import AttemptSettings, Grant, Settings
-from redbolt._redis.commands import RELEASE, Command
-from redbolt._redis.timeouts import EncodedTimeout
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.settings import AttemptSettings, Grant, Settings
+from redbolt._redis.protocol.commands import RELEASE, Command
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 if TYPE_CHECKING:
     from asyncio import Future
@@ -378,7 +379,7 @@ class Votes(Protocol):
 
     @property
     def verdict(self) -> int:
-        """The request's overall result: GRANTED, REFUSED or UNDECIDED; see `redbolt._redis.quorum`."""
+        """The request's overall result: GRANTED, REFUSED or UNDECIDED; see `_redis.protocol.quorum`."""
 
     @property
     def yes(self) -> int:
@@ -441,7 +442,7 @@ class WakeEvent(Protocol):
 class Renewal(Protocol):
     """The watchdog's renewal of one lease. Renewal stops when this object is no longer referenced.
 
-    The watchdog sends renewal requests on the schedule that `redbolt._redis.quorum` defines. If a quorum
+    The watchdog sends renewal requests on the schedule that `_redis.protocol.quorum` defines. If a quorum
     votes yes, the lease is extended, unless it has already expired. If a quorum votes no, the lease is lost
     (GONE), and the token is deleted from the remaining nodes. After any other result, the watchdog retries
     until time runs out. However short the validity that the holder gives it, the watchdog has at least three
@@ -558,7 +559,7 @@ class Engine(Protocol):
 
         Args:
             commands: pipelined commands, which the call sends to each node right after the main command, in
-                the same packet. Each is packed by `redbolt._redis.packing.pack_command`. They are sent
+                the same packet. Each is packed by `_redis.protocol.packing.pack_command`. They are sent
                 whatever the reply to the main command is. A yes counts when all their replies have arrived.
             count: the number of pipelined commands.
         """

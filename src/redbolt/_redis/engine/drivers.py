@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple, Protocol, final
 
 from redbolt._base.clock import sleep_until
 from redbolt._base.greenlets import warn_if_wait_blocks_greenlets
-from redbolt._clients.valkey_errors import DEFAULT_ERRORS, Errors
-from redbolt._engine.contract import Engine, Votes
-from redbolt._engine.settings import AttemptSettings
-from redbolt._redis.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
-from redbolt._redis.timeouts import EncodedTimeout
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.clients.valkey_errors import DEFAULT_ERRORS, Errors
+from redbolt._redis.engine.contract import Engine, Votes
+from redbolt._redis.engine.settings import AttemptSettings
+from redbolt._redis.protocol.commands import ACQUIRE, COMMANDS, HAND_OFF, RELEASE, Command
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = [
     "FENCE_COMMAND_COUNT",
@@ -84,7 +84,7 @@ class AsyncSender(Protocol):
 
 class WakeEvent(Protocol):
     """An event that a thread or task waits on; a task has to await `wait`. See
-    `redbolt._engine.WakeEvent`.
+    `redbolt._redis.engine.WakeEvent`.
     """
 
     def wait(self, until_ns: int) -> Any: ...
@@ -92,7 +92,7 @@ class WakeEvent(Protocol):
 
 
 class LockSpec(NamedTuple):
-    """The key and settings that all acquire attempts of a lock share; see `redbolt._engine.Settings`.
+    """The key and settings that all acquire attempts of a lock share; see `redbolt._redis.engine.Settings`.
 
     ``redis_type`` is the key's Redis type. ``new_token`` creates the token for each attempt; if it is None,
     the engine does. ``hand_off`` is the command that replaces the key's token with the next holder's.
@@ -169,7 +169,7 @@ class Request(NamedTuple):
 
     def only_for(self, indices: list[int], node_count: int) -> Request:
         """Return this request for only some of the nodes, of which a whole quorum must vote yes. The quorum
-        is raised, since the others count as a yes; see rule 22 of `redbolt._engine.contract`.
+        is raised, since the others count as a yes; see rule 22 of `redbolt._redis.engine.contract`.
         """
         nodes = sum(1 << index for index in indices)
         return self._replace(maybe_written=nodes, quorum=self.quorum + node_count - len(indices))
@@ -199,7 +199,7 @@ class RunNested(NamedTuple):
 
 
 type RequestFields = tuple[Votes, Command, bytes, tuple[bytes, ...], int, int, int]
-"""All fields of a `Request`, which are the arguments of `redbolt._engine.Engine.request`."""
+"""All fields of a `Request`, which are the arguments of `redbolt._redis.engine.Engine.request`."""
 
 request_from: Final[Callable[[RequestFields], Request]] = partial(tuple.__new__, Request)
 """Creates a `Request` without a Python call. This speeds up the "take", "transaction" and "RateLimiter"

@@ -11,17 +11,17 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.clock import on_wake_sleepers
 from redbolt._base.interpreter import running_loop
-from redbolt._clients.providers import record_event_loop
-from redbolt._engine import (
+from redbolt._redis.clients.providers import record_event_loop
+from redbolt._redis.engine import (
     Engine,
     is_slot_engine,
     on_close,
     on_idle,
 )
-from redbolt._engine.loop_engine import LoopEngine
-from redbolt._engine.loop_state import Loop
-from redbolt._engine.registry import on_failover
-lazy from redbolt._engine.slot_loop_engine import SlotLoopEngine
+from redbolt._redis.engine.loop_engine import LoopEngine
+from redbolt._redis.engine.loop_state import Loop
+from redbolt._redis.engine.registry import on_failover
+lazy from redbolt._redis.engine.slot_loop_engine import SlotLoopEngine
 
 __all__ = ["STATE_ATTRIBUTE", "Loop", "LoopEngine", "close", "current", "loop_engine"]
 

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, TypeGuard
 from redbolt._base import process
 from redbolt._base.clock import NEVER
 from redbolt._base.tokens import discard_random_values
-from redbolt._engine.choice import EngineChoice, choose, load
-from redbolt._engine.contract import Engine
-from redbolt._engine.registry import get_or_create, on_close
-from redbolt.node import Node
-lazy from redbolt._engine.cluster import cluster_of
-lazy from redbolt._engine.sentinel_failover import limit_lookups, watch_failovers
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.choice import EngineChoice, choose, load
+from redbolt._redis.engine.contract import Engine
+from redbolt._redis.engine.registry import get_or_create, on_close
+lazy from redbolt._redis.engine.cluster import cluster_of
+lazy from redbolt._redis.engine.sentinel_failover import limit_lookups, watch_failovers
 
 if TYPE_CHECKING:
-    from redbolt._engine.slot_engine import SlotEngine
+    from redbolt._redis.engine.slot_engine import SlotEngine
 
 __all__ = ["engine_for", "is_slot_engine", "select_engine"]
 

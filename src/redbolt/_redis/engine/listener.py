@@ -14,8 +14,8 @@ from typing import Any, Final
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import Engine, Event, on_close, on_idle
-from redbolt._engine.contract import (
+from redbolt._redis.engine import Engine, Event, on_close, on_idle
+from redbolt._redis.engine.contract import (
     KEY_CHANGED,
     MESSAGE,
     NODE_READY,
@@ -23,9 +23,9 @@ from redbolt._engine.contract import (
     TRACKING_LOST,
     TTL_REPORTED,
 )
-from redbolt._engine.drivers import WakeEvent
-from redbolt._engine.thread_tracker import ThreadTracker
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.engine.drivers import WakeEvent
+from redbolt._redis.engine.thread_tracker import ThreadTracker
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["Dispatcher", "Listener", "dispatcher_for"]
 

@@ -7,15 +7,15 @@ from functools import partial
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import (
+from redbolt._redis.engine import (
     Engine,
     LoopConnections,
     Votes,
 )
-from redbolt._engine.listener import Dispatcher
-from redbolt._engine.loop_adapter import LoopAdapter
-from redbolt._engine.loop_state import Loop, WakeEvent
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.engine.listener import Dispatcher
+from redbolt._redis.engine.loop_adapter import LoopAdapter
+from redbolt._redis.engine.loop_state import Loop, WakeEvent
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["LoopEngine"]
 

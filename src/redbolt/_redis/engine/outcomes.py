@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from redbolt._engine.contract import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender
-from redbolt._redis.commands import TYPE
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import FAULT, NOT_CONFIRMED, UNDECIDED, YES
-from redbolt._redis.server_errors import REDIRECTION
+from redbolt._redis.engine.contract import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender
+from redbolt._redis.protocol.commands import TYPE
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import FAULT, NOT_CONFIRMED, UNDECIDED, YES
+from redbolt._redis.protocol.server_errors import REDIRECTION
 from redbolt.errors import NodesUnavailable, SetupError, is_setup_fault, quoted
 
 __all__ = ["causes", "describe_foreign_key", "met_failover", "unavailable_error"]

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
-from redbolt._redis.commands import Command
-from redbolt._redis.quorum import GRANTED
-from redbolt._redis.server_errors import REDIRECTION, SLOT_MIGRATION_TIMEOUT_NS
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._redis.protocol.commands import Command
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._redis.protocol.server_errors import REDIRECTION, SLOT_MIGRATION_TIMEOUT_NS
 from redbolt.errors import quoted
 
 __all__ = ["redirection", "retry_while_redirected"]

@@ -17,9 +17,9 @@ from redbolt._base import process
 from redbolt._base.background import OnDemandThread, shared_rlock
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.system import register_at_fork
-from redbolt._engine import connection_log
-from redbolt._engine.contract import Engine
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import connection_log
+from redbolt._redis.engine.contract import Engine
 
 __all__ = [
     "close_engines",

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from redbolt._base.tokens import fresh_token
-from redbolt._engine.contract import Votes
-from redbolt._engine.drivers import Operation, Request, Sender
-from redbolt._redis.commands import Command
-from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED
-from redbolt._redis.server_errors import ErrorCategory, classify_error
+from redbolt._redis.engine.contract import Votes
+from redbolt._redis.engine.drivers import Operation, Request, Sender
+from redbolt._redis.protocol.commands import Command
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, UNDECIDED
+from redbolt._redis.protocol.server_errors import ErrorCategory, classify_error
 
 __all__ = ["has_known_refusal", "is_script_refused"]
 

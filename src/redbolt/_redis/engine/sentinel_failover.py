@@ -5,12 +5,12 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from redbolt._clients.discovery import log_in_background
-from redbolt._clients.sentinel import SentinelPrimary, forget_primaries
-from redbolt._clients.sentinel_listener import start_listeners, stop_listeners
-from redbolt._engine.contract import Engine
-from redbolt._engine.registry import engines, fail_over, on_closed, on_freed
-from redbolt.node import Node
+from redbolt._redis.clients.discovery import log_in_background
+from redbolt._redis.clients.node import Node
+from redbolt._redis.clients.sentinel import SentinelPrimary, forget_primaries
+from redbolt._redis.clients.sentinel_listener import start_listeners, stop_listeners
+from redbolt._redis.engine.contract import Engine
+from redbolt._redis.engine.registry import engines, fail_over, on_closed, on_freed
 
 __all__ = ["REPEATED_PRIMARY", "limit_lookups", "watch_failovers"]
 

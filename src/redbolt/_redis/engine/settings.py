@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from redbolt._redis.commands import ACQUIRE, RENEW, Command
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.protocol.commands import ACQUIRE, RENEW, Command
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["AttemptSettings", "Grant", "Settings"]
 
 
 class AttemptSettings(Protocol):
-    """The fields that an attempt reads from a `Settings` or a `redbolt._engine.drivers.LockSpec`."""
+    """The fields that an attempt reads from a `Settings` or a `redbolt._redis.engine.drivers.LockSpec`."""
 
     @property
     def lease_ms(self) -> int: ...

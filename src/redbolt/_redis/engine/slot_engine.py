@@ -15,20 +15,20 @@ from typing import Any, Final
 
 from redbolt._base.background import start_helper_thread
 from redbolt._base.clock import now_ns, sleep_until
-from redbolt._clients.cluster import UNKNOWN_HOST_MARKERS
-from redbolt._engine.contract import Engine, Renewal, Votes, WakeEvent
-from redbolt._engine.drivers import Request
-from redbolt._engine.outcomes import met_failover
-from redbolt._engine.settings import AttemptSettings, Grant, Settings
-from redbolt._engine.slot_renewal import SlotRenewal
-from redbolt._engine.split_requests import needs_split, split_request
-from redbolt._engine.topology import Address, EngineFactory, Topology
-from redbolt._redis.commands import CLUSTER_COMMANDS, COMMANDS, QUEUE_JOIN, RELEASE, Command
-from redbolt._redis.quorum import FAULT, UNDECIDED
-from redbolt._redis.server_errors import REDIRECTION, SLOT_MIGRATION_TIMEOUT_NS
-from redbolt._redis.timeouts import EncodedTimeout, max_timeout_ns
+from redbolt._redis.clients.cluster import UNKNOWN_HOST_MARKERS
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.contract import Engine, Renewal, Votes, WakeEvent
+from redbolt._redis.engine.drivers import Request
+from redbolt._redis.engine.outcomes import met_failover
+from redbolt._redis.engine.settings import AttemptSettings, Grant, Settings
+from redbolt._redis.engine.slot_renewal import SlotRenewal
+from redbolt._redis.engine.split_requests import needs_split, split_request
+from redbolt._redis.engine.topology import Address, EngineFactory, Topology
+from redbolt._redis.protocol.commands import CLUSTER_COMMANDS, COMMANDS, QUEUE_JOIN, RELEASE, Command
+from redbolt._redis.protocol.quorum import FAULT, UNDECIDED
+from redbolt._redis.protocol.server_errors import REDIRECTION, SLOT_MIGRATION_TIMEOUT_NS
+from redbolt._redis.protocol.timeouts import EncodedTimeout, max_timeout_ns
 from redbolt.errors import is_setup_fault
-from redbolt.node import Node
 
 __all__ = ["UNDO_POLL_NS", "SlotEngine", "awaits_undo", "retry_timeout_ns", "undo_after_failover"]
 
@@ -66,7 +66,7 @@ def undo_after_failover(engine: Engine, votes: Votes, attempt: tuple[Any, ...]) 
 
 
 class SlotEngine:
-    """The engine for the keys of one slot; see `redbolt._engine.Engine`.
+    """The engine for the keys of one slot; see `redbolt._redis.engine.Engine`.
 
     Attributes:
         inner: the engine of the server that has the slot now.

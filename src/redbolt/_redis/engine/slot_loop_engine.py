@@ -6,28 +6,28 @@ from collections.abc import Callable
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine.contract import Engine, Votes
-from redbolt._engine.drivers import Request
-from redbolt._engine.listener import Dispatcher
-from redbolt._engine.loop_engine import LoopEngine
-from redbolt._engine.loop_state import Loop
-from redbolt._engine.slot_engine import (
+from redbolt._redis.engine.contract import Engine, Votes
+from redbolt._redis.engine.drivers import Request
+from redbolt._redis.engine.listener import Dispatcher
+from redbolt._redis.engine.loop_engine import LoopEngine
+from redbolt._redis.engine.loop_state import Loop
+from redbolt._redis.engine.slot_engine import (
     UNDO_POLL_NS,
     SlotEngine,
     awaits_undo,
     retry_timeout_ns,
     undo_after_failover,
 )
-from redbolt._engine.split_requests import needs_split, split_request
-from redbolt._redis.commands import CLUSTER_COMMANDS, RELEASE, Command
-from redbolt._redis.server_errors import SLOT_MIGRATION_TIMEOUT_NS
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.engine.split_requests import needs_split, split_request
+from redbolt._redis.protocol.commands import CLUSTER_COMMANDS, RELEASE, Command
+from redbolt._redis.protocol.server_errors import SLOT_MIGRATION_TIMEOUT_NS
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["SlotLoopEngine"]
 
 
 class SlotLoopEngine:
-    """A `SlotEngine` for the tasks of one loop; see `redbolt._engine.loop_engine.LoopEngine`."""
+    """A `SlotEngine` for the tasks of one loop; see `redbolt._redis.engine.loop_engine.LoopEngine`."""
 
     def __init__(
         self, loop: Loop, engine: SlotEngine, loop_engine_for: Callable[[Engine], LoopEngine]
@@ -76,7 +76,7 @@ class SlotLoopEngine:
             sender = self._loop_engine_for(engine)
 
     async def attempt(self, votes: Votes, *arguments: Any) -> bool:
-        """See `redbolt._engine.LoopConnections.attempt`."""
+        """See `redbolt._redis.engine.LoopConnections.attempt`."""
         if await self.run(self._current_sender(), "attempt", votes, arguments, retry_timeout_ns(arguments)):
             return True
         if (undo := undo_after_failover(self.engine, votes, arguments)) is not None:
@@ -93,7 +93,7 @@ class SlotLoopEngine:
         node_timeout_ns: EncodedTimeout,
         maybe_written: int = -1,
     ) -> None:
-        """See `redbolt._engine.LoopConnections.request`."""
+        """See `redbolt._redis.engine.LoopConnections.request`."""
         command = CLUSTER_COMMANDS.get(command.index, command)
         arguments = command, key, args, quorum, node_timeout_ns, maybe_written
         await self.run(self._current_sender(), "request", votes, arguments, node_timeout_ns)
@@ -112,13 +112,13 @@ class SlotLoopEngine:
         command: Command = RELEASE,
         extra: tuple[bytes, ...] = (),
     ) -> None:
-        """See `redbolt._engine.Engine.undo`."""
+        """See `redbolt._redis.engine.Engine.undo`."""
         command = CLUSTER_COMMANDS.get(command.index, command)
         self._current_sender().undo(key, token, maybe_written, command, extra)
         self.engine.undo_on_target(key, token, maybe_written, command, extra)
 
     def post(self, command: Command, *others: Any) -> None:
-        """See `redbolt._engine.Engine.post`."""
+        """See `redbolt._redis.engine.Engine.post`."""
         self._current_sender().post(CLUSTER_COMMANDS.get(command.index, command), *others)
 
     def wake_event(self) -> Any:

@@ -5,21 +5,21 @@ from __future__ import annotations
 from typing import Any
 
 from redbolt._base.clock import now_ns
-from redbolt._engine.contract import (
+from redbolt._redis.engine.contract import (
     Renewal,
     WakeEvent,
 )
-from redbolt._engine.drivers import Request
-from redbolt._engine.script_refusals import has_known_refusal
-from redbolt._engine.settings import Grant, Settings
-from redbolt._engine.topology import SlotRouter
-from redbolt._redis.quorum import GRANTED, UNDECIDED, renewal_ttl_ms, validity_end_ns
+from redbolt._redis.engine.drivers import Request
+from redbolt._redis.engine.script_refusals import has_known_refusal
+from redbolt._redis.engine.settings import Grant, Settings
+from redbolt._redis.engine.topology import SlotRouter
+from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED, renewal_ttl_ms, validity_end_ns
 
 __all__ = ["SlotRenewal"]
 
 
 class SlotRenewal:
-    """The renewal of a lease, on the server that has its slot; see `redbolt._engine.Renewal`."""
+    """The renewal of a lease, on the server that has its slot; see `redbolt._redis.engine.Renewal`."""
 
     def __init__(
         self,

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from redbolt._engine.drivers import Request
-from redbolt._redis.commands import (
+from redbolt._redis.engine.drivers import Request
+from redbolt._redis.protocol.commands import (
     CLUSTER_COMMANDS,
     EXPIRE,
     MULTI_RELEASE,
@@ -32,9 +32,9 @@ from redbolt._redis.commands import (
     WRITE_SHORTEN,
     Command,
 )
-from redbolt._redis.keys import related_key, with_hash_tag
-from redbolt._redis.quorum import FAULT, GRANTED
-from redbolt._redis.server_errors import REDIRECTION
+from redbolt._redis.protocol.keys import related_key, with_hash_tag
+from redbolt._redis.protocol.quorum import FAULT, GRANTED
+from redbolt._redis.protocol.server_errors import REDIRECTION
 
 __all__ = ["needs_split", "split_request"]
 

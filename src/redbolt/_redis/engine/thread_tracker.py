@@ -15,8 +15,8 @@ from typing import Final
 from redbolt._base import clock, greenlets, process
 from redbolt._base.pipe import Pipe
 from redbolt._base.system import select
-from redbolt._engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.engine.contract import READABLE, TRACKING_LOST, WRITABLE, Engine, Event, LoopConnections
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["ThreadTracker"]
 

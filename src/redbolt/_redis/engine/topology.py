@@ -7,13 +7,13 @@ from dataclasses import replace
 from typing import Any, Final, Protocol
 
 from redbolt._base.clock import now_ns
-from redbolt._clients.host_lists import format_addresses
-from redbolt._engine.contract import (
+from redbolt._redis.clients.host_lists import format_addresses
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.contract import (
     Engine,
     Votes,
 )
-from redbolt._engine.drivers import Request
-from redbolt.node import Node
+from redbolt._redis.engine.drivers import Request
 
 __all__ = ["Address", "EngineFactory", "Shard", "SlotRouter", "Topology"]
 
@@ -25,7 +25,7 @@ _SLOT_MAP_TTL_NS: Final = 2_000_000_000
 
 
 class Topology(Protocol):
-    """The interface of a cluster's slot map; see `redbolt._engine.cluster.Cluster`."""
+    """The interface of a cluster's slot map; see `redbolt._redis.engine.cluster.Cluster`."""
 
     node: Node
     refreshed_ns: int
@@ -38,7 +38,7 @@ class Topology(Protocol):
 
 
 class SlotRouter(Protocol):
-    """Sends requests to the server that has a slot; see `redbolt._engine.slot_engine.SlotEngine`."""
+    """Sends requests to the server that has a slot; see `redbolt._redis.engine.slot_engine.SlotEngine`."""
 
     inner: Engine
 
@@ -47,7 +47,7 @@ class SlotRouter(Protocol):
 
 
 class Shard:
-    """A cluster primary and its replicas. This class implements `redbolt._clients.discovery.Discovery`, and
+    """A cluster primary and its replicas. This class implements `_redis.clients.discovery.Discovery`, and
     finds the current primary with `Cluster.refresh`.
 
     Attributes:

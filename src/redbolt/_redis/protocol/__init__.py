@@ -1,1 +1,1 @@
-"""Commands for Redis and Valkey servers, the meaning of their replies, and the settings of clients."""
+"""Commands for Redis and Valkey servers, and the meaning of their replies."""

@@ -26,7 +26,7 @@ __all__ = [
 
 type Part = bytes | int
 """One word of a command: literal bytes, or the index of an argument. Argument 0 is the key. A negative index
-marks a packed argument, which holds any number of words joined by `redbolt._redis.packing.pack_arguments`. A
+marks a packed argument, which holds any number of words joined by `_redis.protocol.packing.pack_arguments`. A
 packed argument must be the command's last part and last argument.
 """
 type Variants = tuple[tuple[Part, ...], ...]

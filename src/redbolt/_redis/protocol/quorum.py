@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = [
     "FAULT",

@@ -3,6 +3,6 @@
 Counterparts: _core/core.pyx.
 """
 
-from redbolt._pure.engine import Engine
+from redbolt._redis.pure.engine import Engine
 
 __all__ = ["Engine"]

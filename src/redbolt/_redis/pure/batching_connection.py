@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from redbolt._base.system import select
-from redbolt._pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
-from redbolt._pure.request import PipelinedCommands, PipelinedReplies, Request
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._redis.protocol.timeouts import EncodedTimeout
+from redbolt._redis.pure.connection import HANDSHAKE, NO_SIGNAL, READY, Connection
+from redbolt._redis.pure.request import PipelinedCommands, PipelinedReplies, Request
 
 if TYPE_CHECKING:
-    from redbolt._pure.connection_set import ConnectionSet
-    from redbolt._pure.node_state import NodeState
+    from redbolt._redis.pure.connection_set import ConnectionSet
+    from redbolt._redis.pure.node_state import NodeState
 
 __all__ = ["BatchingConnection"]
 

@@ -24,11 +24,11 @@ from redbolt._base import process
 from redbolt._base.background import start_helper_thread
 from redbolt._base.interpreter import current_frames
 from redbolt._base.system import AF_UNIX, register_at_fork, strerror
-from redbolt._clients.dialer import Dialer
-from redbolt._clients.tls_setup import pause_tls_setup
-from redbolt._pure.connection_opener import enable_keepalive, is_self_connected
-from redbolt._pure.tls import TlsSocket
-from redbolt.node import Node
+from redbolt._redis.clients.dialer import Dialer
+from redbolt._redis.clients.node import Node
+from redbolt._redis.clients.tls_setup import pause_tls_setup
+from redbolt._redis.pure.connection_opener import enable_keepalive, is_self_connected
+from redbolt._redis.pure.tls import TlsSocket
 
 __all__ = ["ClientConnector", "ConnectAttempt"]
 

@@ -15,18 +15,18 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import greenlets, process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.system import AF_UNIX, CONNECTING_ERRORS, LINGER_RESET, WINDOWS, select, strerror
-from redbolt._engine import connection_log
-from redbolt._engine.contract import MAX_CLIENTS_ERROR
-from redbolt._pure import descriptors
-from redbolt._pure.descriptors import NO_IDENTITY
-from redbolt._pure.resolve import Address, Lookup
-from redbolt._redis.timeouts import EncodedTimeout, health_check_timeout_ns
+from redbolt._redis.engine import connection_log
+from redbolt._redis.engine.contract import MAX_CLIENTS_ERROR
+from redbolt._redis.protocol.timeouts import EncodedTimeout, health_check_timeout_ns
+from redbolt._redis.pure import descriptors
+from redbolt._redis.pure.descriptors import NO_IDENTITY
+from redbolt._redis.pure.resolve import Address, Lookup
 
 if TYPE_CHECKING:
-    from redbolt._pure.client_connector import ClientConnector, ConnectAttempt
-    from redbolt._pure.connection_set import ConnectionSet
-    from redbolt._pure.node_state import NodeState
-    from redbolt._pure.request import Request
+    from redbolt._redis.pure.client_connector import ClientConnector, ConnectAttempt
+    from redbolt._redis.pure.connection_set import ConnectionSet
+    from redbolt._redis.pure.node_state import NodeState
+    from redbolt._redis.pure.request import Request
 
 __all__ = [
     "BROKEN",

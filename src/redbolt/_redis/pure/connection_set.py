@@ -14,15 +14,15 @@ from redbolt._base import greenlets
 from redbolt._base.background import real_rlock
 from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
-from redbolt._engine import Event
-from redbolt._pure.connection import (
+from redbolt._redis.engine import Event
+from redbolt._redis.pure.connection import (
     READY,
     Connection,
 )
-from redbolt._pure.request import Request
+from redbolt._redis.pure.request import Request
 
 if TYPE_CHECKING:
-    from redbolt._pure.loop_connections import LoopConnections
+    from redbolt._redis.pure.loop_connections import LoopConnections
 
 __all__ = ["STALL_THRESHOLD_NS", "ConnectionSet"]
 

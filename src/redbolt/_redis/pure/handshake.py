@@ -9,16 +9,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._pure import server_uptime
-from redbolt._pure.connection_opener import BROKEN, HANDSHAKE
-from redbolt._pure.request import Request
-from redbolt._pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
-from redbolt._redis.commands import TYPE
-from redbolt._redis.server_errors import classify_error, is_connection_limit_error, is_transient, lacks_hello
-from redbolt._redis.timeouts import EncodedTimeout, health_check_timeout_ns
+from redbolt._redis.protocol.commands import TYPE
+from redbolt._redis.protocol.server_errors import (
+    classify_error,
+    is_connection_limit_error,
+    is_transient,
+    lacks_hello,
+)
+from redbolt._redis.protocol.timeouts import EncodedTimeout, health_check_timeout_ns
+from redbolt._redis.pure import server_uptime
+from redbolt._redis.pure.connection_opener import BROKEN, HANDSHAKE
+from redbolt._redis.pure.request import Request
+from redbolt._redis.pure.resp import BULK, ERROR, INTEGER, PreparedCommand, Reply, pack_command, text_of
 
 if TYPE_CHECKING:
-    from redbolt._pure.connection import Connection
+    from redbolt._redis.pure.connection import Connection
 
 __all__ = ["diagnose_disconnect", "handle_reply", "send_health_check", "start_handshake"]
 

@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._base.system import select
-from redbolt._engine.contract import SPARE_TIMEOUT_NS
-from redbolt._pure.connection import (
+from redbolt._redis.engine.contract import SPARE_TIMEOUT_NS
+from redbolt._redis.protocol.commands import EXISTS
+from redbolt._redis.pure.connection import (
     BROKEN,
     CLOSED_BY_APPLICATION,
     DEAD,
@@ -26,16 +27,15 @@ from redbolt._pure.connection import (
     RETIRED,
     Connection,
 )
-from redbolt._pure.connection_set import ConnectionSet
-from redbolt._pure.node_state import NodeState
-from redbolt._pure.request import UNDO_TTL_NS, PendingUndo, PlaceholderRequest, Request, delete_request
-from redbolt._pure.resp import PREPARED
-from redbolt._pure.socket_sharing import SocketSharing
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.commands import EXISTS
+from redbolt._redis.pure.connection_set import ConnectionSet
+from redbolt._redis.pure.node_state import NodeState
+from redbolt._redis.pure.request import UNDO_TTL_NS, PendingUndo, PlaceholderRequest, Request, delete_request
+from redbolt._redis.pure.resp import PREPARED
+from redbolt._redis.pure.socket_sharing import SocketSharing
+from redbolt._redis.pure.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
-    from redbolt._pure.pool import Pool
+    from redbolt._redis.pure.pool import Pool
 
 __all__ = ["Maintenance"]
 

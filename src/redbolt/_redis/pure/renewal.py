@@ -16,22 +16,29 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from redbolt import _engine
 from redbolt._base import process
 from redbolt._base.background import call_in_foreground
 from redbolt._base.clock import NEVER, now_ns, on_offset
-from redbolt._engine.contract import HEARTBEAT_NS
-from redbolt._engine.settings import Grant, Settings
-from redbolt._pure.connection import Connection
-from redbolt._pure.request import Request
-from redbolt._pure.resp import PREPARED, NodeResult, PreparedCommand
-from redbolt._pure.wake_event import WakeEvent
-from redbolt._pure.watchdog import WATCHDOG
-from redbolt._redis.quorum import FAULT, GRANTED, WAITING, renewal_deadline_ns, renewal_due_ns, renewal_ttl_ms
-from redbolt._redis.timeouts import max_timeout_ns
+from redbolt._redis import engine as _engine
+from redbolt._redis.engine.contract import HEARTBEAT_NS
+from redbolt._redis.engine.settings import Grant, Settings
+from redbolt._redis.protocol.quorum import (
+    FAULT,
+    GRANTED,
+    WAITING,
+    renewal_deadline_ns,
+    renewal_due_ns,
+    renewal_ttl_ms,
+)
+from redbolt._redis.protocol.timeouts import max_timeout_ns
+from redbolt._redis.pure.connection import Connection
+from redbolt._redis.pure.request import Request
+from redbolt._redis.pure.resp import PREPARED, NodeResult, PreparedCommand
+from redbolt._redis.pure.wake_event import WakeEvent
+from redbolt._redis.pure.watchdog import WATCHDOG
 
 if TYPE_CHECKING:
-    from redbolt._pure.renewal_scheduler import RenewalScheduler
+    from redbolt._redis.pure.renewal_scheduler import RenewalScheduler
 
 __all__ = [
     "CANCELLED_FAULT",
@@ -58,7 +65,7 @@ VALID_UNTIL_NS: Final = 2
 
 
 class Renewal:
-    """See `redbolt._engine.Renewal`. The scheduler has only a weak reference to it."""
+    """See `redbolt._redis.engine.Renewal`. The scheduler has only a weak reference to it."""
 
     # These defaults are class attributes, because most leases are released before any of them changes.
     stopped = paused = False

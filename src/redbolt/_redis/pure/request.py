@@ -10,8 +10,12 @@ from typing import TYPE_CHECKING
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import MAX_KEY, PROBE_TOKEN
-from redbolt._pure.resp import (
+from redbolt._redis.engine.contract import MAX_KEY, PROBE_TOKEN
+from redbolt._redis.protocol.commands import TTL
+from redbolt._redis.protocol.packing import MAX_PACKED_BYTES, pack_command
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, UNDECIDED, YES
+from redbolt._redis.protocol.timeouts import EncodedTimeout
+from redbolt._redis.pure.resp import (
     BULK,
     ERROR,
     INTEGER,
@@ -24,15 +28,11 @@ from redbolt._pure.resp import (
     Reply,
     text_of,
 )
-from redbolt._redis.commands import TTL
-from redbolt._redis.packing import MAX_PACKED_BYTES, pack_command
-from redbolt._redis.quorum import FAULT, GRANTED, NO, UNDECIDED, YES
-from redbolt._redis.timeouts import EncodedTimeout
 
 if TYPE_CHECKING:
-    from redbolt._pure.connection import Connection
-    from redbolt._pure.connection_set import ConnectionSet
-    from redbolt._pure.replicas import Confirmations
+    from redbolt._redis.pure.connection import Connection
+    from redbolt._redis.pure.connection_set import ConnectionSet
+    from redbolt._redis.pure.replicas import Confirmations
 
 __all__ = [
     "CLEANUP_RETRY_RANGE",
@@ -75,7 +75,7 @@ LATE_UNDO: NodeResult = (FAULT, 0, "the cleanup of an earlier unanswered write m
 class Request:
     """A command for all nodes, and their answers. Each of its pending replies refers to this object."""
 
-    # If true, replies count as votes no matter which call reads them; see `redbolt._pure.renewal_scheduler`.
+    # If true, replies count as votes no matter which call reads them; see `_redis.pure.renewal_scheduler`.
     accepts_votes = False
 
     # These defaults are class attributes, because most requests never change them.
@@ -86,10 +86,10 @@ class Request:
     fallback_nodes = 0  # bitmask of the nodes that were sent a fallback instead of their preferred variant
     grace_ns = 0  # how long to keep waiting after a quorum has answered; 0 means until the timeout
     shortened_by_ns = 0  # how much time `shorten_deadline` has taken off the timeout
-    # A packed command to send before this one, cleared once sent; see `redbolt._engine.Votes`.
+    # A packed command to send before this one, cleared once sent; see `redbolt._redis.engine.Votes`.
     blocking_command = b""
     awaits_all = False  # whether to wait for the remaining nodes after a quorum has voted yes
-    max_grace_ns = 0  # see `redbolt._engine.Votes`
+    max_grace_ns = 0  # see `redbolt._redis.engine.Votes`
     held_nodes = 0  # bitmask of the nodes whose yes has waited for replicas
     awaits_replicas: bool | None = None  # None leaves that to the command
     skipped_nodes = 0  # bitmask of the nodes that this request skips
@@ -265,7 +265,7 @@ class LoopRequest(Request):
 
 class PipelinedCommands:
     """The commands pipelined after a request's main command, and their replies; see
-    `redbolt._engine.Votes`.
+    `redbolt._redis.engine.Votes`.
     """
 
     def __init__(self, data: bytes, count: int, nodes: int) -> None:

@@ -16,9 +16,9 @@ from redbolt._base import process
 from redbolt._base.background import start_helper_thread
 from redbolt._base.clock import now_ns
 from redbolt._base.system import AF_UNIX
-from redbolt._clients.discovery import log_moved_host
-from redbolt._engine.contract import HEALTH_CHECK_IDLE_NS, PRIMARY_TTL_NS
-from redbolt.node import Node
+from redbolt._redis.clients.discovery import log_moved_host
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine.contract import HEALTH_CHECK_IDLE_NS, PRIMARY_TTL_NS
 
 __all__ = ["Address", "Lookup", "Resolver"]
 
@@ -46,7 +46,7 @@ class Resolver:
     """Resolves one node's addresses. IP addresses and Unix socket paths need no lookup. Other lookups run in
     a daemon thread that is never joined.
 
-    Addresses are cached until they may be outdated; see rule 21 of `redbolt._engine.contract`.
+    Addresses are cached until they may be outdated; see rule 21 of `redbolt._redis.engine.contract`.
     """
 
     def __init__(self, node: Node, on_done: Callable[[], None], on_moved: Callable[[], None]) -> None:

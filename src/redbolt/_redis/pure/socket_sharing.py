@@ -1,6 +1,6 @@
 """Shares the open sockets among callers when a node has reached its connection limit.
 
-See rule 20 of `redbolt._engine.contract`. No mutex is used: while a socket changes owners, it is always
+See rule 20 of `redbolt._redis.engine.contract`. No mutex is used: while a socket changes owners, it is always
 accounted for in either ``spares`` or ``users``.
 
 Counterparts: _core/socket_sharing.pxi.
@@ -12,8 +12,8 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.connection_log import STALE_SPARE
-from redbolt._engine.contract import (
+from redbolt._redis.engine.connection_log import STALE_SPARE
+from redbolt._redis.engine.contract import (
     MAX_CLIENTS_ERROR,
     MAX_REJECTION_BACKOFF_NS,
     MIN_REJECTION_BACKOFF_NS,
@@ -21,8 +21,8 @@ from redbolt._engine.contract import (
 )
 
 if TYPE_CHECKING:
-    from redbolt._pure.connection import Connection
-    from redbolt._pure.connection_opener import ConnectionOpener
+    from redbolt._redis.pure.connection import Connection
+    from redbolt._redis.pure.connection_opener import ConnectionOpener
 
 __all__ = ["SocketSharing"]
 

@@ -9,7 +9,7 @@ import ssl
 
 from redbolt._base.background import real_lock
 from redbolt._base.greenlets import shut_down
-from redbolt._clients.tls_alerts import raise_pending_alert
+from redbolt._redis.clients.tls_alerts import raise_pending_alert
 
 __all__ = ["TlsSocket"]
 

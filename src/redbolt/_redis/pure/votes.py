@@ -5,15 +5,15 @@ Counterparts: _core/votes.pxi.
 
 from __future__ import annotations
 
-from redbolt._pure.request import PipelinedCommands, Request
-from redbolt._pure.resp import RESULT_TEXT, RESULT_VOTE
-from redbolt._redis.quorum import OPEN, UNDECIDED
+from redbolt._redis.protocol.quorum import OPEN, UNDECIDED
+from redbolt._redis.pure.request import PipelinedCommands, Request
+from redbolt._redis.pure.resp import RESULT_TEXT, RESULT_VOTE
 
 __all__ = ["Votes"]
 
 
 class Votes:
-    """The result of one request; see `redbolt._engine.Votes`."""
+    """The result of one request; see `redbolt._redis.engine.Votes`."""
 
     # `Engine.votes` sets `nodes` and `pipelined`. An `__init__` would slow down the "Lock" benchmark.
     nodes = 0

@@ -14,7 +14,7 @@ __all__ = ["WakeEvent"]
 
 
 class WakeEvent:
-    """Implements `redbolt._engine.WakeEvent` with a mutex that stays locked until `wake` releases it."""
+    """Implements the engines' `WakeEvent` with a mutex that stays locked until `wake` releases it."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()

@@ -7,20 +7,18 @@ from functools import partial
 from itertools import repeat
 from typing import Any, Unpack
 
-import redbolt.latch
-import redbolt.lock
-import redbolt.plain_semaphore
-import redbolt.rate_limiter
-import redbolt.read_write
-import redbolt.reentrant
-import redbolt.semaphore
-import redbolt.stock
+import redbolt._locks.redis.types.latch
+import redbolt._locks.redis.types.lock
+import redbolt._locks.redis.types.plain_semaphore
+import redbolt._locks.redis.types.read_write
+import redbolt._locks.redis.types.reentrant
+import redbolt._locks.redis.types.semaphore
+import redbolt._services.limiter.rate_limiter
+import redbolt._services.stock.stock
 from redbolt._base.arguments import Seconds
 from redbolt._base.connected import one_server, warn_of_unsupported_defaults, without_defaults
 from redbolt._base.signatures import lists_options
-from redbolt._connect_decorators import WithDecorators, distinct_names, merged_options
-from redbolt._limiter.rules import Quotas
-from redbolt._profile.keywords import (
+from redbolt._locks.keywords import (
     CounterKeywords,
     LockKeywords,
     MemberKeywords,
@@ -31,8 +29,10 @@ from redbolt._profile.keywords import (
     StockKeywords,
     UnfencedKeywords,
 )
-from redbolt._profile.options import merge_lock_options
-from redbolt.rate_limiter import Limit
+from redbolt._locks.redis.profile.options import merge_lock_options
+from redbolt._services.connect.decorators import WithDecorators, distinct_names, merged_options
+from redbolt._services.limiter.rate_limiter import Limit
+from redbolt._services.limiter.rules import Quotas
 
 __all__ = ["Servers"]
 
@@ -65,7 +65,7 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
         lock: Any = self.red_lock()
         return f"<Servers {', '.join(node.address for node in lock.nodes)}>"
 
-    @lists_options(redbolt.lock.Lock)
+    @lists_options(redbolt._locks.redis.types.lock.Lock)
     def lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> Lock:
@@ -76,7 +76,7 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
             return self._lock(server, name, **merge_lock_options(self._options, timeout, options))
         return self._lock(server, name, timeout)
 
-    @lists_options(redbolt.lock.RedLock)
+    @lists_options(redbolt._locks.redis.types.lock.RedLock)
     def red_lock(
         self,
         name: str | bytes | None = None,
@@ -86,42 +86,42 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
         """Create a `RedLock` on all of the servers."""
         return self._red_lock(self._nodes, name, **merge_lock_options(self._options, timeout, options))
 
-    @lists_options(redbolt.reentrant.ReentrantLock)
+    @lists_options(redbolt._locks.redis.types.reentrant.ReentrantLock)
     def reentrant_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReentrantLock:
         """Create a `ReentrantLock`."""
         return self._reentrant_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
-    @lists_options(redbolt.reentrant.ReentrantRedLock)
+    @lists_options(redbolt._locks.redis.types.reentrant.ReentrantRedLock)
     def reentrant_red_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[ReentrantRedLockKeywords]
     ) -> ReentrantRedLock:
         """Create a `ReentrantRedLock` on all of the servers."""
         return self._reentrant_red_lock(self._nodes, name, **self._reentrant_options(timeout, options))
 
-    @lists_options(redbolt.reentrant.FairLock)
+    @lists_options(redbolt._locks.redis.types.reentrant.FairLock)
     def fair_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> FairLock:
         """Create a `FairLock`."""
         return self._fair_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
-    @lists_options(redbolt.reentrant.FencedLock)
+    @lists_options(redbolt._locks.redis.types.reentrant.FencedLock)
     def fenced_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[LockKeywords]
     ) -> FencedLock:
         """Create a `FencedLock`."""
         return self._fenced_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
-    @lists_options(redbolt.read_write.ReadWriteLock)
+    @lists_options(redbolt._locks.redis.types.read_write.ReadWriteLock)
     def read_write_lock(
         self, name: str | bytes, timeout: Seconds | None = None, **options: Unpack[UnfencedKeywords]
     ) -> ReadWriteLock:
         """Create a `ReadWriteLock`."""
         return self._read_write_lock(one_server(self), name, **self._reentrant_options(timeout, options))
 
-    @lists_options(redbolt.semaphore.Semaphore)
+    @lists_options(redbolt._locks.redis.types.semaphore.Semaphore)
     def semaphore(
         self,
         name: str | bytes,
@@ -135,19 +135,19 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
             merged.setdefault("expire_idle", self._options["expire_idle"])
         return self._semaphore(one_server(self), name, permits, **merged)
 
-    @lists_options(redbolt.plain_semaphore.PlainSemaphore)
+    @lists_options(redbolt._locks.redis.types.plain_semaphore.PlainSemaphore)
     def plain_semaphore(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> PlainSemaphore:
         """Create a `PlainSemaphore`. It has no lease; pass the wait timeout to its `acquire`."""
         merged = self._options_for(self._plain_semaphore, CounterKeywords, options)
         return self._plain_semaphore(one_server(self), name, **merged)
 
-    @lists_options(redbolt.latch.CountDownLatch)
+    @lists_options(redbolt._locks.redis.types.latch.CountDownLatch)
     def count_down_latch(self, name: str | bytes, **options: Unpack[CounterKeywords]) -> CountDownLatch:
         """Create a `CountDownLatch`. It has no lease; pass the wait timeout to its `wait`."""
         merged = self._options_for(self._count_down_latch, CounterKeywords, options)
         return self._count_down_latch(one_server(self), name, **merged)
 
-    @lists_options(redbolt.lock.Lock)
+    @lists_options(redbolt._locks.redis.types.lock.Lock)
     def multi_lock(
         self,
         *names: str | bytes | Iterable[str | bytes],
@@ -167,13 +167,13 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
             blocking_timeout = self._options.get("blocking_timeout")
         return self._multi_lock(*locks, blocking=blocking, blocking_timeout=blocking_timeout)
 
-    @lists_options(redbolt.stock.Stock)
+    @lists_options(redbolt._services.stock.stock.Stock)
     def stock(self, prefix: str | bytes = "stock:", **options: Unpack[StockKeywords]) -> Stock:
         """Create a `Stock`. The `connect` prefix is prepended to ``prefix``, ``log`` and ``lock``."""
         merged = self._options_for(self._stock, StockKeywords, options)
         return self._stock(without_defaults(self), prefix, **merged)
 
-    @lists_options(redbolt.rate_limiter.RateLimiter)
+    @lists_options(redbolt._services.limiter.rate_limiter.RateLimiter)
     def rate_limiter(
         self,
         name: str | bytes,

@@ -7,9 +7,9 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from redbolt._base.log import warn_once
-from redbolt._lock.attributes import unexpected_keyword_error
-from redbolt._profile.keywords import ConnectKeywords, LockedKeywords, StockKeywords
-from redbolt.node import as_node
+from redbolt._locks.keywords import ConnectKeywords, LockedKeywords, StockKeywords
+from redbolt._locks.redis.base.attributes import unexpected_keyword_error
+from redbolt._redis.clients.node import as_node
 
 __all__ = ["checked_defaults"]
 

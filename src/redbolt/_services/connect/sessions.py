@@ -8,11 +8,11 @@ from typing import Any, ClassVar, Unpack, cast
 from redbolt._base.arguments import Seconds
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.signatures import lists_options, options_of
-from redbolt._connect_decorators import WithDecorators, distinct_names, leader_method
-from redbolt._profile.keywords import SessionMemberKeywords
-from redbolt._profile.options import merge_lock_options, multi_lock_wait_options
-from redbolt._sessions.base import SessionBase
-from redbolt.election import leader
+from redbolt._locks.keywords import SessionMemberKeywords
+from redbolt._locks.redis.profile.options import merge_lock_options, multi_lock_wait_options
+from redbolt._locks.sessions.base import SessionBase
+from redbolt._services.connect.decorators import WithDecorators, distinct_names, leader_method
+from redbolt._services.jobs.election import leader
 
 __all__ = ["SessionServers"]
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from redbolt._base.arguments import milliseconds
-from redbolt._idempotent.records import record_key
-from redbolt._redis.keys import related_key
+from redbolt._redis.protocol.keys import related_key
+from redbolt._services.idempotent.records import record_key
 
 if TYPE_CHECKING:
-    from redbolt._transaction.block import BlockTransaction
+    from redbolt._locks.redis.transaction.block import BlockTransaction
 
 __all__ = ["EXPIRY_TOLERANCE", "age_from", "delete_record", "keep_key", "set_record"]
 

@@ -17,8 +17,8 @@ from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
-from redbolt._idempotent.values import is_model, unwrapper_for
-from redbolt._jobs.naming import call_signature
+from redbolt._services.idempotent.values import is_model, unwrapper_for
+from redbolt._services.names.naming import call_signature
 
 __all__ = ["Fingerprint", "fingerprint_maker", "fingerprints_match"]
 

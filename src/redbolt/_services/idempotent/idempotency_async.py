@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Unpack
 
 from redbolt._base.signatures import lists_options
-from redbolt._lock.base import LockBase
-from redbolt._profile.keywords import IdempotentKeywords
-lazy from redbolt._idempotent.records import record_key
-lazy from redbolt._idempotent.runs import Server, lock_maker
+from redbolt._locks.keywords import IdempotentKeywords
+from redbolt._locks.redis.base.base import LockBase
+lazy from redbolt._services.idempotent.records import record_key
+lazy from redbolt._services.idempotent.runs import Server, lock_maker
 
 __all__ = ["forget_result"]
 

@@ -9,7 +9,7 @@ import re
 import time
 from typing import Final, Literal
 
-from redbolt._idempotent.records import without_result
+from redbolt._services.idempotent.records import without_result
 
 __all__ = [
     "WITHOUT_RESULT",

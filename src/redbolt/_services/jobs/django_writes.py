@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol, Self
 
 from redbolt._base.log import warn_once
-from redbolt._holders.open_transaction import held_until_commit
+from redbolt._locks.holders.open_transaction import held_until_commit
 
 __all__ = ["DjangoWrites", "EndListener", "depend_on", "waiting_listeners", "without_transaction_warning"]
 

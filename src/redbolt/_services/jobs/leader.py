@@ -7,19 +7,19 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from redbolt._backends import backend_of, servers_of
 from redbolt._base import events
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
-from redbolt._clients.client_types import SessionClient
-from redbolt._holders.labels import call_site_label
-from redbolt._jobs.options import LEADER_INHERITED_OPTIONS, leader_options
+from redbolt._base.retry import Retry
+from redbolt._locks.backends import backend_of, servers_of
+from redbolt._locks.holders.labels import call_site_label
+from redbolt._locks.holders.lease import Lease
+from redbolt._redis.clients.client_types import SessionClient
+from redbolt._redis.clients.node import NodeLike
+from redbolt._services.jobs.options import LEADER_INHERITED_OPTIONS, leader_options
 from redbolt.errors import LockError, SetupError, quoted
-from redbolt.lease import Lease
-from redbolt.node import NodeLike
-from redbolt.retry import Retry
 
 __all__ = ["CALLBACK_TIMEOUT", "STEP_DOWN_TIMEOUT", "LeaderBase"]
 

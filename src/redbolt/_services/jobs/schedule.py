@@ -16,7 +16,7 @@ def schedule_of(
     """Validate the scheduling arguments of `redbolt.once`, and return the schedule."""
     least_ms = int(seconds(at_least, "at_least", zero=True) * 1000)
     if cron is not None and every is None:
-        from redbolt._jobs.cron import Cron  # imported lazily, as it needs the "cron" extra
+        from redbolt._services.jobs.cron import Cron  # imported lazily, as it needs the "cron" extra
 
         return Cron(cron, tz, least_ms)
     if cron is not None or every is None:

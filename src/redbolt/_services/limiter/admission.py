@@ -40,6 +40,3 @@ class Admission:
     def __setstate__(self, state: list[float]) -> None:
         """Restore a pickled admission. Pickles from version 0.1.0 contain only ``retry_after``."""
         Admission.__init__(self, *state)  # type: ignore[arg-type]
-
-
-Admission.__module__ = "redbolt.rate_limiter"  # pickles refer to the class by this module

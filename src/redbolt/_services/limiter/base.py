@@ -12,25 +12,25 @@ from redbolt._base.arguments import Seconds, format_seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._engine import is_slot_engine
-from redbolt._engine.contract import OUTCOME_TEXT
-from redbolt._engine.drivers import Operation, Sender, request_from, run, run_async
-from redbolt._limiter.admission import Admission
-from redbolt._limiter.limits import Limit, check_name
-from redbolt._limiter.names import name_builder
-from redbolt._limiter.queue import queues
-from redbolt._limiter.requests import Requests
-from redbolt._limiter.rules import MAIN_LIMIT, Quotas, Rules, new_rules, rules_cache
-from redbolt._limiter.waiting import Call
-from redbolt._lock.call_reports import CallReport
-from redbolt._lock.script_base import ScriptBase
-from redbolt._profile.keywords import RateLimiterKeywords
-from redbolt._redis.commands import RATE_LIMIT
-from redbolt._redis.keys import check_braces
-from redbolt._redis.quorum import GRANTED
+from redbolt._locks.keywords import RateLimiterKeywords
+from redbolt._locks.redis.types.lock import Lock
+from redbolt._redis.clients.node import NodeLike
+from redbolt._redis.engine import is_slot_engine
+from redbolt._redis.engine.contract import OUTCOME_TEXT
+from redbolt._redis.engine.drivers import Operation, Sender, request_from, run, run_async
+from redbolt._redis.protocol.commands import RATE_LIMIT
+from redbolt._redis.protocol.keys import check_braces
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._services.limiter.admission import Admission
+from redbolt._services.limiter.limits import Limit, check_name
+from redbolt._services.limiter.names import name_builder
+from redbolt._services.limiter.queue import queues
+from redbolt._services.limiter.requests import Requests
+from redbolt._services.limiter.rules import MAIN_LIMIT, Quotas, Rules, new_rules, rules_cache
+from redbolt._services.limiter.waiting import Call
+from redbolt._services.scripts.base import ScriptBase
+from redbolt._services.scripts.reports import CallReport
 from redbolt.errors import quoted
-from redbolt.lock import Lock
-from redbolt.node import NodeLike
 
 __all__ = ["LimiterBase"]
 
@@ -218,7 +218,7 @@ class LimiterBase(ScriptBase):
         name_for = name_builder(self._lock.name or "", function)
 
         if inspect.iscoroutinefunction(function):
-            from redbolt._engine.event_loop import loop_engine  # not `lazy`: cloudpickle fails on it
+            from redbolt._redis.engine.event_loop import loop_engine  # not `lazy`: cloudpickle fails on it
 
             @wraps(function)
             async def limited_task(*args: Any, **kwargs: Any) -> Any:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
-from redbolt._engine import Votes
+from redbolt._redis.engine import Votes
 
 __all__ = ["Shield"]
 

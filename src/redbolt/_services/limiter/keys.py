@@ -5,7 +5,7 @@ set expires when its last booking has left the longest window. The auxiliary key
 ``redbolt_quota:{name}:QUOTA`` and ``redbolt_claim:{name}``.
 """
 
-from redbolt._redis.keys import related_key
+from redbolt._redis.protocol.keys import related_key
 
 __all__ = ["claim_key", "quota_key"]
 

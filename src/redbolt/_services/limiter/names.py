@@ -6,8 +6,8 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from redbolt._jobs.mistyped_fields import warn_of_mistyped_field
-from redbolt._jobs.naming import cached, call_signature, name_maker
+from redbolt._services.names.mistyped_fields import warn_of_mistyped_field
+from redbolt._services.names.naming import cached, call_signature, name_maker
 
 __all__ = ["NameBuilder", "name_builder"]
 

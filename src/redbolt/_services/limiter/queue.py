@@ -15,9 +15,9 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
 from redbolt._base.tokens import fresh_token
-from redbolt._engine.drivers import WakeEvent
-from redbolt._limiter.requests import Reply
-from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
+from redbolt._redis.engine.drivers import WakeEvent
+from redbolt._services.limiter.requests import Reply
+from redbolt._services.limiter.rules import MAIN_LIMIT, Demand, Rules
 
 __all__ = ["Booking", "CallQueue", "WaitingCall", "join", "queue_of", "queues"]
 

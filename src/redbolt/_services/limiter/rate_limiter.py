@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._limiter.admission import Admission
-from redbolt._limiter.base import LimiterBase
-from redbolt._limiter.limits import Limit as Limit
-from redbolt.lock import Lock
+from redbolt._locks.redis.types.lock import Lock
+from redbolt._redis.engine.drivers import run
+from redbolt._services.limiter.admission import Admission
+from redbolt._services.limiter.base import LimiterBase
+from redbolt._services.limiter.limits import Limit as Limit
 
 __all__ = ["Admission", "RateLimiter"]
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._limiter.admission import Admission
-from redbolt._limiter.base import LimiterBase
-from redbolt.asyncio.lock import Lock
+from redbolt._locks.redis.types.lock_async import Lock
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import loop_engine
+from redbolt._services.limiter.admission import Admission
+from redbolt._services.limiter.base import LimiterBase
 
 __all__ = ["Admission", "RateLimiter"]
 

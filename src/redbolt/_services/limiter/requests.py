@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Request, Sender
-from redbolt._limiter.admission import Admission
-from redbolt._limiter.keys import quota_key
-from redbolt._limiter.rules import MAIN_LIMIT, Demand, Rules
-from redbolt._lock.base import LockBase
-from redbolt._lock.script_calls import ScriptCall, run_script
-from redbolt._redis.commands import RATE_LIMIT
-from redbolt._redis.packing import pack_arguments
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Request, Sender
+from redbolt._redis.protocol.commands import RATE_LIMIT
+from redbolt._redis.protocol.packing import pack_arguments
+from redbolt._services.limiter.admission import Admission
+from redbolt._services.limiter.keys import quota_key
+from redbolt._services.limiter.rules import MAIN_LIMIT, Demand, Rules
+from redbolt._services.scripts.calls import ScriptCall, run_script
 
 __all__ = ["Reply", "Requests", "parse_reply"]
 

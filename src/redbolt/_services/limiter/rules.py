@@ -8,8 +8,8 @@ from itertools import chain
 from typing import Final
 
 from redbolt._base.arguments import as_int
-from redbolt._limiter.limits import Limit, parse_limits
-from redbolt._redis.packing import pack_arguments
+from redbolt._redis.protocol.packing import pack_arguments
+from redbolt._services.limiter.limits import Limit, parse_limits
 
 __all__ = ["MAIN_LIMIT", "Demand", "Limits", "Quotas", "Rules", "new_rules", "rules_cache"]
 

@@ -20,18 +20,18 @@ from contextlib import suppress
 from typing import Final
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Votes
-from redbolt._engine.contract import OUTCOME_TEXT
-from redbolt._engine.drivers import MAX_WAIT_SLICE_NS, Operation, Request, RunNested, Sleep, Wait
-from redbolt._limiter.admission import Admission
-from redbolt._limiter.keys import claim_key
-from redbolt._limiter.queue import Booking, CallQueue, WaitingCall, join, queue_of
-from redbolt._limiter.requests import Reply, Requests, parse_reply
-from redbolt._limiter.rules import MAIN_LIMIT, Demand
-from redbolt._redis.quorum import GRANTED
-from redbolt._waiting.outage import Outage, outage_of, sanitize_for_log
+from redbolt._locks.redis.waiting.outage import Outage, outage_of, sanitize_for_log
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import OUTCOME_TEXT
+from redbolt._redis.engine.drivers import MAX_WAIT_SLICE_NS, Operation, Request, RunNested, Sleep, Wait
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._services.limiter.admission import Admission
+from redbolt._services.limiter.keys import claim_key
+from redbolt._services.limiter.queue import Booking, CallQueue, WaitingCall, join, queue_of
+from redbolt._services.limiter.requests import Reply, Requests, parse_reply
+from redbolt._services.limiter.rules import MAIN_LIMIT, Demand
 from redbolt.errors import NodesUnavailable, quoted
-lazy from redbolt._limiter.cancellation_shield import Shield
+lazy from redbolt._services.limiter.cancellation_shield import Shield
 
 __all__ = ["Call"]
 

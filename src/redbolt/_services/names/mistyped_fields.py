@@ -10,7 +10,7 @@ from functools import lru_cache
 from inspect import Parameter
 from typing import Any, Final
 
-from redbolt._jobs.naming import LockName, call_signature
+from redbolt._services.names.naming import LockName, call_signature
 
 __all__ = ["mistyped_field", "warn_of_missing_field", "warn_of_mistyped_field"]
 

@@ -15,7 +15,7 @@ from string import Formatter
 from types import FunctionType, ModuleType
 from typing import Any
 
-from redbolt._jobs.unstable_names import check_part
+from redbolt._services.names.unstable_names import check_part
 
 __all__ = ["LockName", "cached", "call_signature", "name_maker", "name_shape"]
 

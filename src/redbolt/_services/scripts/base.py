@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.signatures import options_of
-from redbolt._lock.attributes import misspelt_keyword_error
-from redbolt._lock.base import LockBase
+from redbolt._locks.redis.base.attributes import misspelt_keyword_error
+from redbolt._locks.redis.base.base import LockBase
 
 __all__ = ["ScriptBase"]
 

@@ -1,4 +1,5 @@
-"""The shared implementation of the sync and asyncio `Stock`. Its Lua scripts are in ``_redis/lua/stock``.
+"""The shared implementation of the sync and asyncio `Stock`. Its Lua scripts are in
+``_redis/protocol/lua/stock``.
 
 No call iterates over the reservations, so calls stay fast even if 100,000 are open or expire together. A
 reservation that is confirmed, released or cancelled leaves only the record for its id. An expired reservation

@@ -15,7 +15,7 @@ from typing import Any, Final
 from sqlalchemy import util
 
 from redbolt._base.clock import now_ns
-from redbolt._until_commit.sqlstates import is_outcome_unknown
+from redbolt._services.until_commit.sqlstates import is_outcome_unknown
 
 __all__ = ["CONNECTION_METHODS", "CommitWatch", "await_result"]
 

@@ -24,17 +24,17 @@ from sqlalchemy import Engine, Pool, QueuePool
 from sqlalchemy.orm import Session
 
 from redbolt._base.clock import now_ns
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._operations.leases import undo
-from redbolt._until_commit.commits import await_result
-from redbolt._until_commit.connection_reservation import Reservation, has_ended
-from redbolt._until_commit.locks import (
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.leases import undo
+from redbolt._services.until_commit.commits import await_result
+from redbolt._services.until_commit.connection_reservation import Reservation, has_ended
+from redbolt._services.until_commit.locks import (
     AnyLock,
     TransactionLocks,
     acquire_timeout,
     transaction_ended_error,
 )
-from redbolt.lease import Lease
 
 __all__ = ["acquire_with_connection"]
 

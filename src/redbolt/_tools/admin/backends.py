@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Protocol
 
-from redbolt._admin import redis_locks, sessions
-from redbolt._admin.held import Held
-from redbolt._backends import backend_of
+from redbolt._locks.backends import backend_of
+from redbolt._tools.admin import redis_locks, sessions
+from redbolt._tools.admin.held import Held
 
 __all__ = ["admin_for"]
 
 
 class Admin(Protocol):
-    """The functions that `redbolt._admin.redis_locks` and `redbolt._admin.sessions` both have."""
+    """The functions that `redbolt._tools.admin.redis_locks` and `redbolt._tools.admin.sessions` both have."""
 
     def address(self, target: Any) -> str: ...
     def location(self, target: Any) -> str: ...

@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 
-from redbolt._operations.once import record_key
+from redbolt._locks.redis.operations.once import record_key
 
 __all__ = ["parse_run_times", "read_record", "reset_job"]
 

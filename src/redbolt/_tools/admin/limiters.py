@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple
 
 import redis
 
-from redbolt._admin.held import Held, Usage, decode_key
-from redbolt._admin.servers import scan_prefix
-from redbolt._limiter.keys import claim_key, quota_key
+from redbolt._services.limiter.keys import claim_key, quota_key
+from redbolt._tools.admin.held import Held, Usage, decode_key
+from redbolt._tools.admin.servers import scan_prefix
 
 __all__ = ["read_limiter", "reset_leftover_quotas", "reset_limiter"]
 

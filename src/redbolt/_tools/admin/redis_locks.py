@@ -9,23 +9,23 @@ from typing import Any
 
 import redis
 
-from redbolt._admin.held import Held, decode_key, is_count, set_holder
-from redbolt._admin.job_records import parse_run_times, read_record, reset_job
-from redbolt._admin.limiters import read_limiter, reset_leftover_quotas, reset_limiter
-from redbolt._admin.results import read_result
-from redbolt._admin.servers import address, location, reason, run_pipeline, server_for, servers
 from redbolt._base.arguments import key_bytes
 from redbolt._base.tokens import read_label
-from redbolt._engine.drivers import run
-from redbolt._operations.force_unlock import confirm_force_unlock
-from redbolt._profile.layout import related_key
-from redbolt._redis.keys import with_hash_tag
-from redbolt._waiting.server_queue import keys_of_queue
-from redbolt.lock import RedLock
-from redbolt.locker import Locker
-from redbolt.node import NodeLike
-from redbolt.read_write import ReadWriteLock
-from redbolt.reentrant import FairLock, ReentrantLock, ReentrantRedLock
+from redbolt._locks.redis.operations.force_unlock import confirm_force_unlock
+from redbolt._locks.redis.profile.layout import related_key
+from redbolt._locks.redis.types.lock import RedLock
+from redbolt._locks.redis.types.locker import Locker
+from redbolt._locks.redis.types.read_write import ReadWriteLock
+from redbolt._locks.redis.types.reentrant import FairLock, ReentrantLock, ReentrantRedLock
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue
+from redbolt._redis.clients.node import NodeLike
+from redbolt._redis.engine.drivers import run
+from redbolt._redis.protocol.keys import with_hash_tag
+from redbolt._tools.admin.held import Held, decode_key, is_count, set_holder
+from redbolt._tools.admin.job_records import parse_run_times, read_record, reset_job
+from redbolt._tools.admin.limiters import read_limiter, reset_leftover_quotas, reset_limiter
+from redbolt._tools.admin.results import read_result
+from redbolt._tools.admin.servers import address, location, reason, run_pipeline, server_for, servers
 
 __all__ = ["address", "evict", "eviction_check", "find", "find_matching", "location", "reason", "reset"]
 

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 import redis
 from redis.crc import key_slot
 
-from redbolt._clients.cluster import ClusterSeeds, fetch_slot_map
-from redbolt._clients.discovery import PLAIN_HANDSHAKE
-from redbolt._clients.host_lists import Address
-from redbolt._clients.tls_session_tickets import ignore_tls_tickets
+from redbolt._redis.clients.cluster import ClusterSeeds, fetch_slot_map
+from redbolt._redis.clients.discovery import PLAIN_HANDSHAKE
+from redbolt._redis.clients.host_lists import Address
+from redbolt._redis.clients.node import Node, NodeLike, as_node
+from redbolt._redis.clients.tls_session_tickets import ignore_tls_tickets
 from redbolt.errors import advice_for
-from redbolt.node import Node, NodeLike, as_node
 
 __all__ = [
     "Server",

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from typing import Any, cast
 
-from redbolt._admin.held import Held, decode_key, set_holder
-from redbolt._admin.job_records import parse_run_times
-from redbolt._backends import backend_of
-from redbolt._clients.client_types import is_database
-from redbolt._sessions.backend import Entry
-from redbolt._sessions.threads import ThreadLock
+from redbolt._locks.backends import backend_of
+from redbolt._locks.sessions.backend import Entry
+from redbolt._locks.sessions.threads import ThreadLock
+from redbolt._redis.clients.client_types import is_database
+from redbolt._tools.admin.held import Held, decode_key, set_holder
+from redbolt._tools.admin.job_records import parse_run_times
 from redbolt.errors import LockError, quoted
 
 __all__ = ["address", "evict", "examine", "find", "find_matching", "location", "reason", "reset"]

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import redis
 
-from redbolt._admin.servers import reason, run_pipeline, scan_prefix, server_for
-from redbolt._stock.validation import checked_name
+from redbolt._services.stock.validation import checked_name
+from redbolt._tools.admin.servers import reason, run_pipeline, scan_prefix, server_for
 from redbolt.errors import RedboltError
 
 __all__ = ["existing_items", "scan_items"]

@@ -8,7 +8,7 @@ from typing import Any
 
 import redis
 
-from redbolt._local.node import LocalNode
+from redbolt._tools.local.node import LocalNode
 
 __all__ = ["send_command", "wait_until"]
 

@@ -6,9 +6,9 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
-from redbolt._local.clients import send_command, wait_until
-from redbolt._local.node import LocalNode
-from redbolt._local.nodes import LocalNodes
+from redbolt._tools.local.clients import send_command, wait_until
+from redbolt._tools.local.node import LocalNode
+from redbolt._tools.local.nodes import LocalNodes
 
 __all__ = ["LocalCluster"]
 

@@ -9,8 +9,8 @@ from collections import deque
 from contextlib import ExitStack, suppress
 
 from redbolt._base.background import ForegroundThread
-from redbolt._local.clients import send_command
-from redbolt._local.node import LocalNode
+from redbolt._tools.local.clients import send_command
+from redbolt._tools.local.node import LocalNode
 
 __all__ = ["Relay", "connect_through_relays"]
 

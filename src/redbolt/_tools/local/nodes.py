@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterator, Sequence
 from types import TracebackType
 
-from redbolt._local.certificate import make_certificate
-from redbolt._local.node import LocalNode, claim_port
-from redbolt._local.server_program import find_server
-from redbolt._local.supervisor import Supervisor
+from redbolt._tools.local.certificate import make_certificate
+from redbolt._tools.local.node import LocalNode, claim_port
+from redbolt._tools.local.server_program import find_server
+from redbolt._tools.local.supervisor import Supervisor
 
 __all__ = ["LocalNodes"]
 

@@ -9,10 +9,10 @@ from types import TracebackType
 
 from redis.exceptions import ResponseError
 
-from redbolt._local.clients import send_command, wait_until
-from redbolt._local.lag import connect_through_relays
-from redbolt._local.node import LocalNode
-from redbolt._local.nodes import LocalNodes
+from redbolt._tools.local.clients import send_command, wait_until
+from redbolt._tools.local.lag import connect_through_relays
+from redbolt._tools.local.node import LocalNode
+from redbolt._tools.local.nodes import LocalNodes
 
 __all__ = ["LocalSentinels"]
 

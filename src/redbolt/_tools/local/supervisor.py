@@ -16,7 +16,7 @@ from typing import Any
 lazy from tempfile import gettempdir
 
 from redbolt._base import process as _process
-from redbolt._local.server_program import server_environment
+from redbolt._tools.local.server_program import server_environment
 
 # The maximum length of a unix socket path, in bytes. sun_path holds 104 bytes on macOS, and 108 on Linux.
 _MAX_SOCKET_PATH_BYTES = 100

@@ -4,7 +4,7 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 
 # Programs import these modules explicitly if they need them. Always bundling them would pull in unused
 # dependencies.
-_OPTIONAL = "__main__", "_cli", "_pyinstaller", "opentelemetry", "prometheus", "pytest_plugin"
+_OPTIONAL = "__main__", "_cli", "_tools.pyinstaller", "opentelemetry", "prometheus", "pytest_plugin"
 _FRAMEWORKS = "django", "sqlalchemy", "asyncio.sqlalchemy"
 
 datas = collect_data_files("redbolt", includes=["**/*.lua"])

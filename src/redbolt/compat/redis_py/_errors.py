@@ -9,7 +9,7 @@ from redis import exceptions
 from redis.exceptions import RedisError
 
 from redbolt._base.system import strerror
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
 
 __all__ = ["QUEUED_PREFIX", "SKIPPED_PREFIX", "error_of"]
 

@@ -6,8 +6,8 @@ from functools import cache
 from inspect import signature
 from typing import TYPE_CHECKING, Any
 
-from redbolt._clients.client_types import unwrap_client
-from redbolt._engine import EngineChoice
+from redbolt._redis.clients.client_types import unwrap_client
+from redbolt._redis.engine import EngineChoice
 from redbolt.compat.redis_py._library import REDIS, Library, library_for, library_lock_class
 from redbolt.compat.redis_py._methods import Replacements, original_of
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import sitecustomize  # type: ignore[import-not-found]
 
-from redbolt._engine import choose
+from redbolt._redis.engine import choose
 from redbolt.compat import redis_py
 
 outcomes: Counter[str] = Counter()

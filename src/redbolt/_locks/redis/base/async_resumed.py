@@ -1,24 +1,24 @@
-"""The asyncio context manager returned by `resume`; see `redbolt._lock.resumed`."""
+"""The asyncio context manager returned by `resume`; see `redbolt._locks.redis.base.resumed`."""
 
 from __future__ import annotations
 
 from types import TracebackType
 
-from redbolt._engine.drivers import run_async
-from redbolt._holders.blocks import (
+from redbolt._locks.holders.blocks import (
     forget_block,
 )
-from redbolt._holders.child_tasks import acquire_numbers, assign_acquire_number
-from redbolt._holders.generators import GeneratorStep
-from redbolt._holders.tasks import calling_task, resolve_caller
-from redbolt._holders.unentered_warning import NO_WARNING, WarnsIfUnentered
-from redbolt._holders.with_statements import watched_exit
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.attributes import UnsupportedMethod
-from redbolt._lock.resumed import resume_options
-from redbolt._operations.async_steps import acquire_lease
-from redbolt._operations.leases import hold_in_generator, undo
-from redbolt._operations.resume import raise_not_resumed
+from redbolt._locks.holders.child_tasks import acquire_numbers, assign_acquire_number
+from redbolt._locks.holders.generators import GeneratorStep
+from redbolt._locks.holders.tasks import calling_task, resolve_caller
+from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._locks.holders.with_statements import watched_exit
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.base.attributes import UnsupportedMethod
+from redbolt._locks.redis.base.resumed import resume_options
+from redbolt._locks.redis.operations.async_steps import acquire_lease
+from redbolt._locks.redis.operations.leases import hold_in_generator, undo
+from redbolt._locks.redis.operations.resume import raise_not_resumed
+from redbolt._redis.engine.drivers import run_async
 
 __all__ = ["AsyncResumed"]
 

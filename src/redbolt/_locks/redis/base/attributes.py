@@ -9,9 +9,9 @@ lazy from difflib import get_close_matches
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._base.assignments import assign
 from redbolt._base.signatures import NOT_GIVEN, options_of
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import is_held_by_anybody
-from redbolt._profile.options import check_retry
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import is_held_by_anybody
+from redbolt._locks.redis.profile.options import check_retry
 
 __all__ = [
     "COMPAT_HINT",

@@ -11,48 +11,48 @@ from typing import Any, ClassVar, Unpack
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_ignored_defaults
 from redbolt._base.redirects import redirect, redirects
+from redbolt._base.retry import Retry
 from redbolt._base.signatures import NOT_GIVEN, NoOptions, allows_missing_arguments, constructor_of
-from redbolt._clients.valkey_errors import Errors
-from redbolt._engine import Engine, EngineChoice, is_slot_engine
-from redbolt._engine.drivers import LockSpec
-from redbolt._holders import fields
-from redbolt._holders.blocks import Block, forget_block, hide_lease, release_block, unhide_lease
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import Caller, ReentryName
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._holders.loss_notifier import OnLost
-from redbolt._holders.reports import report_loss
-from redbolt._lock.attributes import (
+from redbolt._locks.holders import fields
+from redbolt._locks.holders.blocks import Block, forget_block, hide_lease, release_block, unhide_lease
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.callers import Caller, ReentryName
+from redbolt._locks.holders.lease import Lease, Loss, Terms
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.holders.reports import report_loss
+from redbolt._locks.keywords import EngineName, WaitingMethod
+from redbolt._locks.redis.base.attributes import (
     LocalToken,
     client_argument,
     reduce_lock,
     set_attribute,
     unexpected_keyword_error,
 )
-from redbolt._operations import steps
-from redbolt._operations.fence import pack_fence_increment
-from redbolt._operations.leases import guard_remaining_lease
-from redbolt._operations.ownership import lease_of_caller, lease_of_other_caller
-from redbolt._operations.steps_protocol import LockSteps
-from redbolt._operations.transfer import hand_over
-from redbolt._profile import native
-from redbolt._profile.keywords import EngineName, WaitingMethod
-from redbolt._profile.layout import Layout, StringLayout
-from redbolt._profile.options import (
+from redbolt._locks.redis.operations import steps
+from redbolt._locks.redis.operations.fence import pack_fence_increment
+from redbolt._locks.redis.operations.leases import guard_remaining_lease
+from redbolt._locks.redis.operations.ownership import lease_of_caller, lease_of_other_caller
+from redbolt._locks.redis.operations.steps_protocol import LockSteps
+from redbolt._locks.redis.operations.transfer import hand_over
+from redbolt._locks.redis.profile import native
+from redbolt._locks.redis.profile.layout import Layout, StringLayout
+from redbolt._locks.redis.profile.options import (
     MAX_HANDOFFS,
     AcquireOptions,
     check_on_lost,
     check_retry,
     polling_retry,
 )
-from redbolt._profile.profile import Profile, latest_profile, profile_cache, profile_for
-from redbolt._redis.keys import check_braces, related_key
-from redbolt._waiting.queue import Queue, SharedQueue, Waiting
-from redbolt._waiting.read_write_queues import ReaderQueue, WriterQueue
+from redbolt._locks.redis.profile.profile import Profile, latest_profile, profile_cache, profile_for
+from redbolt._locks.redis.waiting.queue import Queue, SharedQueue, Waiting
+from redbolt._locks.redis.waiting.read_write_queues import ReaderQueue, WriterQueue
+from redbolt._redis.clients.node import Node, NodeLike, _with_client_settings, as_node, check_key
+from redbolt._redis.clients.valkey_errors import Errors
+from redbolt._redis.engine import Engine, EngineChoice, is_slot_engine
+from redbolt._redis.engine.drivers import LockSpec
+from redbolt._redis.protocol.keys import check_braces, related_key
 from redbolt.errors import LockError, LockLost, quoted
-from redbolt.lease import Lease, Loss, Terms
-from redbolt.node import Node, NodeLike, _with_client_settings, as_node, check_key
-from redbolt.retry import Retry
 
 __all__ = ["OPTIONS", "LockBase", "with_prefix_of"]
 
@@ -101,7 +101,7 @@ class LockBase(ABC):
     # Refers to redbolt's own constructor, even if a subclass overrides __init__.
     _base_init: ClassVar[Callable[..., None]]
     _option_names: ClassVar[tuple[str, ...]] = OPTIONS
-    # The following attributes implement the `redbolt._operations.lock_protocols.RedisLock` protocol.
+    # The following attributes implement the `_locks.redis.operations.lock_protocols.RedisLock` protocol.
     _lock_profile: Profile
     _server_key: bytes
     _lock_engine: Engine

@@ -3,12 +3,12 @@ name is passed to each call, as in ``lock(resource, ttl_ms)``.
 
 The Redlock algorithm is implemented in:
 
-- Quorum and validity rules: ``_redis/quorum.py`` (native engine: ``_core/quorum.pxi``).
-- Writing to all nodes and undoing failed attempts: ``_pure/engine.py`` (native: ``_core/request.pxi``).
-- Release: ``_operations/steps.py`` (native: ``_core/steps.pxi``).
-- Retrying after a split vote, for both engines: ``_waiting/split_vote.py``.
-- Restoring a lost key after an extension, for both engines: ``_operations/restore.py``.
-- Manager-style calls, for both engines: ``_operations/by_key.py``.
+- Quorum and validity rules: ``_redis/protocol/quorum.py`` (native engine: ``_core/quorum.pxi``).
+- Writing to all nodes and undoing failed attempts: ``_redis/pure/engine.py`` (native: ``_core/request.pxi``).
+- Release: ``_locks/redis/operations/steps.py`` (native: ``_core/steps.pxi``).
+- Retrying after a split vote, for both engines: ``_locks/redis/waiting/split_vote.py``.
+- Restoring a lost key after an extension, for both engines: ``_locks/redis/operations/restore.py``.
+- Manager-style calls, for both engines: ``_locks/redis/operations/by_key.py``.
 
 ``docs/internals/how-it-works.md`` maps each step to its function and test.
 """
@@ -22,25 +22,25 @@ from redbolt._base.arguments import Seconds, as_int, check_tries, key_bytes, lea
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected
 from redbolt._base.durations import begins_like_a_duration
+from redbolt._base.retry import Retry
 from redbolt._base.signatures import NoOptions, constructor_of
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Sender
-from redbolt._holders.loss_notifier import OnLost
-from redbolt._lock.attributes import unexpected_keyword_error
-from redbolt._lock.base import OPTIONS, LockBase, with_prefix_of
-from redbolt._lock.redlock_styles import (
+from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.keywords import EngineName, WaitingMethod
+from redbolt._locks.redis.base.attributes import unexpected_keyword_error
+from redbolt._locks.redis.base.base import OPTIONS, LockBase, with_prefix_of
+from redbolt._locks.redis.base.redlock_styles import (
     MANAGER_DEFAULTS,
     ignored_by_manager,
     warn_in_manager_style,
     warn_in_named_style,
 )
-from redbolt._operations.by_key import KeyOperations
-from redbolt._profile import native
-from redbolt._profile.keywords import EngineName, WaitingMethod
-from redbolt._profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_NODE_TIMEOUT
-from redbolt._profile.profile import Profile, profile_cache
-from redbolt.node import Node, NodeLike, as_nodes, with_own_names
-from redbolt.retry import Retry
+from redbolt._locks.redis.operations.by_key import KeyOperations
+from redbolt._locks.redis.profile import native
+from redbolt._locks.redis.profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_NODE_TIMEOUT
+from redbolt._locks.redis.profile.profile import Profile, profile_cache
+from redbolt._redis.clients.node import Node, NodeLike, as_nodes, with_own_names
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Sender
 
 __all__ = ["Grant", "QuorumLock", "is_manager_style_call", "make_grant"]
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from redbolt._base.log import warn_once
-from redbolt._profile.options import MAX_HANDOFFS
-from redbolt._profile.profile import DefaultCount, DefaultDelay, Profile
+from redbolt._locks.redis.profile.options import MAX_HANDOFFS
+from redbolt._locks.redis.profile.profile import DefaultCount, DefaultDelay, Profile
 
 __all__ = ["MANAGER_DEFAULTS", "ignored_by_manager", "warn_in_manager_style", "warn_in_named_style"]
 

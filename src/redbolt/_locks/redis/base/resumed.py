@@ -5,15 +5,15 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any
 
-from redbolt._engine.drivers import run
-from redbolt._holders.blocks import forget_block
-from redbolt._holders.unentered_warning import NO_WARNING, WarnsIfUnentered
-from redbolt._holders.with_statements import watched_exit
-from redbolt._lock.attributes import UnsupportedMethod
-from redbolt._lock.base import LockBase
-from redbolt._lock.sync import SyncLock
-from redbolt._operations.leases import undo
-from redbolt._operations.resume import ResumeOptions, raise_not_resumed
+from redbolt._locks.holders.blocks import forget_block
+from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._locks.holders.with_statements import watched_exit
+from redbolt._locks.redis.base.attributes import UnsupportedMethod
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.operations.leases import undo
+from redbolt._locks.redis.operations.resume import ResumeOptions, raise_not_resumed
+from redbolt._redis.engine.drivers import run
 from redbolt.errors import quoted
 
 __all__ = ["Resumed", "keep_resume_of_mixin", "resume_options"]

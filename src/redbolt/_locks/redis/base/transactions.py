@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 from redbolt._base.arguments import Seconds
 
 if TYPE_CHECKING:
-    from redbolt._transaction.asyncio import AsyncTransaction
-    from redbolt._transaction.keys import Key
-    from redbolt._transaction.sync import SyncTransaction
-    from redbolt._transaction.transaction import Transaction
+    from redbolt._locks.redis.transaction.asyncio import AsyncTransaction
+    from redbolt._locks.redis.transaction.keys import Key
+    from redbolt._locks.redis.transaction.sync import SyncTransaction
+    from redbolt._locks.redis.transaction.transaction import Transaction
 
 __all__ = ["AsyncTransactions", "SyncTransactions"]
 
@@ -21,7 +21,7 @@ __all__ = ["AsyncTransactions", "SyncTransactions"]
 @cache
 def _transaction_module(name: str) -> Any:
     """Import a transaction module lazily, since most programs do not use transactions."""
-    return import_module(f"redbolt._transaction.{name}")
+    return import_module(f"redbolt._locks.redis.transaction.{name}")
 
 
 class SyncTransactions:

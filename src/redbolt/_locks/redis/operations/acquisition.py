@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import PipelinedCommands
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine.drivers import LockSpec, Sender
 
 __all__ = ["Acquisition"]
 
@@ -20,7 +20,7 @@ class Acquisition:
     Attributes:
         lock: the lock.
         engine: the engine that sends the commands, for a thread or for an event loop.
-        lease: the lease that the caller gets; see `redbolt._operations.leases.new_lease`.
+        lease: the lease that the caller gets; see `redbolt._locks.redis.operations.leases.new_lease`.
         options: the options of this acquire. None for the lock's defaults.
         pipelined: a transaction's reads, which are pipelined with the request that acquires the lock.
         started_ns: when the caller began to wait. 0 for the time of the first attempt.

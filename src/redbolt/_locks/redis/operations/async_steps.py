@@ -1,23 +1,23 @@
-"""`acquire_lease` and `release_lease` for asyncio tasks; see `redbolt._operations.steps`."""
+"""`acquire_lease` and `release_lease` for asyncio tasks; see `redbolt._locks.redis.operations.steps`."""
 
 from __future__ import annotations
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import LoopEngine
-from redbolt._holders.generators import drop_holds_if_released, holds_by_lease
-from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
-from redbolt._operations.acquire import acquire
-from redbolt._operations.acquisition import Acquisition
-from redbolt._operations.leases import interrupt_release
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.release import release
-from redbolt._operations.unconfirmed import send_release
-from redbolt._profile.options import AcquireOptions
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.holders.generators import drop_holds_if_released, holds_by_lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._locks.redis.operations.acquire import acquire
+from redbolt._locks.redis.operations.acquisition import Acquisition
+from redbolt._locks.redis.operations.leases import interrupt_release
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.operations.unconfirmed import send_release
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import LoopEngine
 from redbolt.errors import LockError
-from redbolt.lease import Lease
 
 __all__ = ["acquire_lease", "release_lease", "send_first_attempt"]
 
@@ -25,7 +25,7 @@ __all__ = ["acquire_lease", "release_lease", "send_first_attempt"]
 async def send_first_attempt(
     lock: RedisLock, engine: LoopEngine, lease: Lease, pipelined: PipelinedCommands | None = None
 ) -> bool:
-    """Send the first acquire attempt. Return False if `redbolt._operations.acquire` has to take over."""
+    """Send the first acquire attempt. Return False if `_locks.redis.operations.acquire` has to take over."""
     arguments = lock._lock_steps.prepare_first_attempt(lock, lease, engine, pipelined)
     if arguments is None:
         return False

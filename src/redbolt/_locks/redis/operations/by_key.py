@@ -7,29 +7,29 @@ from typing import Any, NamedTuple
 
 from redbolt._base.arguments import key_bytes, token_bytes
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Operation, Request, Sender, run
-from redbolt._engine.outcomes import met_failover, unavailable_error
-from redbolt._holders.release_outcome import Outcome, ReleaseEvidence
-from redbolt._operations.late_grants import is_expired_grant
-from redbolt._operations.release import (
+from redbolt._base.retry import Retry
+from redbolt._locks.holders.release_outcome import Outcome, ReleaseEvidence
+from redbolt._locks.redis.operations.late_grants import is_expired_grant
+from redbolt._locks.redis.operations.release import (
     classify_delete,
     is_delete_only_delayed,
     retry_delete,
     unconfirmed_release_error,
 )
-from redbolt._operations.replication import has_stalled
-from redbolt._operations.restore import restore
-from redbolt._operations.restore_throttle import can_await_all, claim_restore
-from redbolt._operations.write_order import Writer, run_shared
-from redbolt._redis.commands import ACQUIRE, EXTEND, IS_OWNER, RELEASE, RENEW
-from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns
-from redbolt._redis.timeouts import remaining_timeout_ns
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.wait_loop import WaitLoop, WaitOptions
-from redbolt._waiting.waiter import Waiter
-from redbolt.node import Node, check_key
-from redbolt.retry import Retry
+from redbolt._locks.redis.operations.replication import has_stalled
+from redbolt._locks.redis.operations.restore import restore
+from redbolt._locks.redis.operations.restore_throttle import can_await_all, claim_restore
+from redbolt._locks.redis.operations.write_order import Writer, run_shared
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.wait_loop import WaitLoop, WaitOptions
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.clients.node import Node, check_key
+from redbolt._redis.engine import Engine, Votes
+from redbolt._redis.engine.drivers import Attempt, LockSpec, Operation, Request, Sender, run
+from redbolt._redis.engine.outcomes import met_failover, unavailable_error
+from redbolt._redis.protocol.commands import ACQUIRE, EXTEND, IS_OWNER, RELEASE, RENEW
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, drift_ns
+from redbolt._redis.protocol.timeouts import remaining_timeout_ns
 
 __all__ = ["KeyOperations", "acquire_key", "acquire_key_in_thread"]
 

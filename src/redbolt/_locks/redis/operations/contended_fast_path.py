@@ -1,11 +1,11 @@
 """The fast path for a lock that other processes contend for: join the server-side queue, and claim the lock
 once the server has reserved it for this waiter.
 
-Threads send pipelined acquires only on this path; see `redbolt._waiting.pipelined_acquire`.
+Threads send pipelined acquires only on this path; see `redbolt._locks.redis.waiting.pipelined_acquire`.
 
-The fast path covers the first steps of `redbolt._waiting.wait_loop.WaitLoop` with less code, because a worker
-wakes with cold CPU caches; see the "hot Lock" and "hot transaction" instruction-count benchmarks. In all
-other cases a `WaitLoop` takes over, with the same waiter and ticket.
+The fast path covers the first steps of `redbolt._locks.redis.waiting.wait_loop.WaitLoop` with less code,
+because a worker wakes with cold CPU caches; see the "hot Lock" and "hot transaction" instruction-count
+benchmarks. In all other cases a `WaitLoop` takes over, with the same waiter and ticket.
 """
 
 from __future__ import annotations
@@ -17,21 +17,15 @@ from time import time
 from typing import Final
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._clients.server_identity import aliases
-from redbolt._engine import Votes
-from redbolt._engine.contract import EVENT_TYPE, EVENT_VALUE, MESSAGE
-from redbolt._engine.drivers import Attempt, Operation, Wait
-from redbolt._engine.listener import Listener, dispatcher_for
-from redbolt._operations.acquisition import Acquisition
-from redbolt._operations.late_grants import hold_if_valid
-from redbolt._operations.leases import label_of
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._redis.replicas import STALLED_GRANT_NS
-from redbolt._waiting.key_watch import STALE_NS
-from redbolt._waiting.pipelined_acquire import PipelinedAcquire, pipelined_acquire_for
-from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Queue, WaitMethod
-from redbolt._waiting.server_queue import (
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.acquisition import Acquisition
+from redbolt._locks.redis.operations.late_grants import hold_if_valid
+from redbolt._locks.redis.operations.leases import label_of
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.waiting.key_watch import STALE_NS
+from redbolt._locks.redis.waiting.pipelined_acquire import PipelinedAcquire, pipelined_acquire_for
+from redbolt._locks.redis.waiting.queue import HAND_OFF_WAIT_NS, Queue, WaitMethod
+from redbolt._locks.redis.waiting.server_queue import (
     BEHIND,
     FIRST,
     NEXT,
@@ -41,9 +35,15 @@ from redbolt._waiting.server_queue import (
     engines_without_queue,
     no_queue_reason,
 )
-from redbolt._waiting.wait_loop import JOIN_CUTOFF_NS, QueueEntries, leave_queues
-from redbolt._waiting.waiter import Waiter
-from redbolt.lease import Lease
+from redbolt._locks.redis.waiting.wait_loop import JOIN_CUTOFF_NS, QueueEntries, leave_queues
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.clients.server_identity import aliases
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import EVENT_TYPE, EVENT_VALUE, MESSAGE
+from redbolt._redis.engine.drivers import Attempt, Operation, Wait
+from redbolt._redis.engine.listener import Listener, dispatcher_for
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED
+from redbolt._redis.protocol.replicas import STALLED_GRANT_NS
 
 __all__ = ["MIN_QUEUE_WAIT", "GeneralPath", "TicketCache", "acquire_contended"]
 

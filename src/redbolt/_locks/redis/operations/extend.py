@@ -7,28 +7,32 @@ from contextlib import suppress
 
 from redbolt._base.arguments import Seconds, check_bool, milliseconds
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.callers import Caller
-from redbolt._holders.loss_messages import explain_loss, missing_token_reason
-from redbolt._operations import replication
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import (
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss, missing_token_reason
+from redbolt._locks.redis.operations import replication
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import (
     lease_of_caller,
     require_lease,
     run_on_lease_engine,
     uses_other_engine,
 )
-from redbolt._operations.restore import restore_lease
-from redbolt._operations.restore_throttle import can_await_all, claim_lease_restore, return_restore_claim
-from redbolt._operations.ttl_write import send_ttl, warn_if_capped
-from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._operations.write_order import Writer, run_in_order, run_shared
-from redbolt._redis.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
+from redbolt._locks.redis.operations.restore import restore_lease
+from redbolt._locks.redis.operations.restore_throttle import (
+    can_await_all,
+    claim_lease_restore,
+    return_restore_claim,
+)
+from redbolt._locks.redis.operations.ttl_write import send_ttl, warn_if_capped
+from redbolt._locks.redis.operations.wait_for_renewal import wait_for_renewal
+from redbolt._locks.redis.operations.write_order import Writer, run_in_order, run_shared
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Sender
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, drift_ns, validity_end_ns
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt.errors import LockError
-from redbolt.lease import Lease
 
 __all__ = ["extend", "reacquire", "restart_after_stall"]
 

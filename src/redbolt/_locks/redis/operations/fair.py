@@ -17,16 +17,24 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Engine, Votes
-from redbolt._engine.contract import MAX_KEY, OUTCOME_TEXT
-from redbolt._engine.drivers import MAX_WAIT_SLICE_NS, Attempt, LockSpec, Operation, Request, Sender, Wait
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.commands import FAIR_REFRESH
-from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.wait_loop import TokenInDoubtError, WaitLoop, WaitOptions
-from redbolt._waiting.waiter import Waiter
-from redbolt.retry import Retry
+from redbolt._base.retry import Retry
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.wait_loop import TokenInDoubtError, WaitLoop, WaitOptions
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine import Engine, Votes
+from redbolt._redis.engine.contract import MAX_KEY, OUTCOME_TEXT
+from redbolt._redis.engine.drivers import (
+    MAX_WAIT_SLICE_NS,
+    Attempt,
+    LockSpec,
+    Operation,
+    Request,
+    Sender,
+    Wait,
+)
+from redbolt._redis.protocol.commands import FAIR_REFRESH
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED
 
 __all__ = ["wait_in_server_queue"]
 

@@ -18,17 +18,17 @@ import time
 from typing import Final, cast
 
 from redbolt._base.log import warn_once
-from redbolt._engine import Votes
-from redbolt._engine.drivers import FENCE_COMMAND_COUNT, LockSpec, Operation, Request, Sender
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.redirected_commands import retry_while_redirected
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._redis.command_definition import script
-from redbolt._redis.commands import RAISE_FENCE, Command
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, UNDECIDED, YES
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import FENCE_COMMAND_COUNT, LockSpec, Operation, Request, Sender
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.engine.redirected_commands import retry_while_redirected
+from redbolt._redis.protocol.command_definition import script
+from redbolt._redis.protocol.commands import RAISE_FENCE, Command
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED, YES
 from redbolt.errors import quoted
-from redbolt.lease import Lease
 
 __all__ = ["fencing_number_of", "increment_fence_again", "pack_fence_increment", "store_fence_on_quorum"]
 

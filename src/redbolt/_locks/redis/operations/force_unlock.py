@@ -6,16 +6,16 @@ from collections import Counter
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.callers import Caller, lease_of
-from redbolt._operations import leases
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.commands import HOLDER_QUERIES, REENTRANT_UNDO, RELEASE, TYPE
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt._redis.timeouts import max_timeout_ns
+from redbolt._locks.holders.callers import Caller, lease_of
+from redbolt._locks.redis.operations import leases
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.protocol.commands import HOLDER_QUERIES, REENTRANT_UNDO, RELEASE, TYPE
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, YES
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 from redbolt.errors import quoted
 
 __all__ = ["confirm_force_unlock", "force_unlock"]

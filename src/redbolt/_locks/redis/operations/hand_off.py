@@ -10,14 +10,14 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Operation, Sender
-from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._redis.quorum import GRANTED, NO, OPEN, REFUSED, YES
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Waiter
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.wait_for_renewal import wait_for_renewal
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine import Settings, Votes
+from redbolt._redis.engine.drivers import Attempt, LockSpec, Operation, Sender
+from redbolt._redis.protocol.quorum import GRANTED, NO, OPEN, REFUSED, YES
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 
 __all__ = ["HandOffOutcome", "HandOffResult", "hand_off"]
 

@@ -6,12 +6,12 @@ That happens if an event loop is blocked, or a process is stopped. Somebody else
 from __future__ import annotations
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._operations import leases
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.quorum import GRANTED
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations import leases
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Sender
+from redbolt._redis.protocol.quorum import GRANTED
 
 __all__ = ["discard_expired_grant", "hold_if_valid", "is_expired_grant"]
 

@@ -11,12 +11,9 @@ from typing import Any
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Renewal, Settings, Votes
-from redbolt._engine.drivers import FENCE_COMMAND_COUNT, LockSpec, RequestFields, Sender
-from redbolt._engine.settings import Grant
-from redbolt._holders import blocks, leak_warnings
-from redbolt._holders.blocks import Block, anchor_of_block, forget_block
-from redbolt._holders.callers import (
+from redbolt._locks.holders import blocks, leak_warnings
+from redbolt._locks.holders.blocks import Block, anchor_of_block, forget_block
+from redbolt._locks.holders.callers import (
     ANY_OWNER,
     Caller,
     calling_thread,
@@ -27,23 +24,26 @@ from redbolt._holders.callers import (
     remove_lease,
     store_lease,
 )
-from redbolt._holders.generators import GeneratorStep, is_held_by_generator
-from redbolt._holders.labels import call_site_label
-from redbolt._holders.loss_notifier import OnLost, loss_notifier_for
-from redbolt._holders.permits import permits_mutex
-from redbolt._holders.reports import report_interrupt
-from redbolt._operations.fence import fencing_number_of, pack_fence_increment
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.steps_protocol import AttemptArguments
-from redbolt._redis.commands import DELETE_RECEIPT
-from redbolt._redis.keys import related_key
-from redbolt._redis.quorum import GRANTED
-from redbolt._redis.replicas import STALLED_GRANT_NS
-from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.turn_limits import LONG_TURN_NS, MAX_HANDOFFS
-from redbolt._waiting.waiter import PipelinedCommands
-from redbolt.lease import Hold, Lease, RenewalGuard, Terms
+from redbolt._locks.holders.generators import GeneratorStep, is_held_by_generator
+from redbolt._locks.holders.labels import call_site_label
+from redbolt._locks.holders.lease import Hold, Lease, RenewalGuard, Terms
+from redbolt._locks.holders.loss_notifier import OnLost, loss_notifier_for
+from redbolt._locks.holders.permits import permits_mutex
+from redbolt._locks.holders.reports import report_interrupt
+from redbolt._locks.redis.operations.fence import fencing_number_of, pack_fence_increment
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.steps_protocol import AttemptArguments
+from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.turn_limits import LONG_TURN_NS, MAX_HANDOFFS
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine import Renewal, Settings, Votes
+from redbolt._redis.engine.drivers import FENCE_COMMAND_COUNT, LockSpec, RequestFields, Sender
+from redbolt._redis.engine.settings import Grant
+from redbolt._redis.protocol.commands import DELETE_RECEIPT
+from redbolt._redis.protocol.keys import related_key
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._redis.protocol.replicas import STALLED_GRANT_NS
 
 __all__ = [
     "add_to_streak",
@@ -184,7 +184,7 @@ def has_transaction_in_flight(lease: Lease) -> bool:
 
 # Cython implementation: `after_attempt` in _core/steps.pxi.
 def after_attempt(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None) -> bool:
-    """Process the result of `prepare_first_attempt`. Return False if `redbolt._operations.acquire` has to
+    """Process the result of `prepare_first_attempt`. Return False if `_locks.redis.operations.acquire` has to
     continue.
     """
     votes = lease._votes
@@ -193,7 +193,7 @@ def after_attempt(lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | 
         if lease._is_busy:
             _wake_deferred_waiters(lease)
         return False
-    if now_ns() >= votes.valid_until_ns:  # already expired; see `redbolt._operations.late_grants`
+    if now_ns() >= votes.valid_until_ns:  # already expired; see `redbolt._locks.redis.operations.late_grants`
         return False
 
     hold(lock, lease, votes)
@@ -506,7 +506,7 @@ def votes_of_release(queue: Queue | None, sender: Sender) -> Votes:
 
 # Cython implementation: `after_release` in _core/steps.pxi.
 def after_release(lock: RedisLock, lease: Lease, sender: Sender, votes: Votes) -> bool:
-    """Process the result of the delete. Return False if `redbolt._operations.release` has to continue."""
+    """Process the result of the delete. Return False if `_locks.redis.operations.release` has to continue."""
     if votes.verdict != GRANTED or not votes.deleted:
         return False
     note_release(lease)

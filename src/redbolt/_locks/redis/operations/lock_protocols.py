@@ -6,18 +6,18 @@ from collections.abc import Callable
 from typing import ClassVar, Protocol
 
 from redbolt._base.arguments import Seconds
-from redbolt._clients.valkey_errors import Errors
-from redbolt._engine import Engine
-from redbolt._engine.drivers import LockSpec
-from redbolt._holders.callers import Caller, OwnableLock
-from redbolt._holders.loss_notifier import OnLost
-from redbolt._operations.steps_protocol import LockSteps
-from redbolt._profile.layout import Layout
-from redbolt._profile.options import AcquireOptions
-from redbolt._profile.profile import Profile
-from redbolt._waiting.queue import Queue
-from redbolt.lease import Lease, Loss, Terms
-from redbolt.retry import Retry
+from redbolt._base.retry import Retry
+from redbolt._locks.holders.callers import Caller, OwnableLock
+from redbolt._locks.holders.lease import Lease, Loss, Terms
+from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.redis.operations.steps_protocol import LockSteps
+from redbolt._locks.redis.profile.layout import Layout
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._locks.redis.profile.profile import Profile
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._redis.clients.valkey_errors import Errors
+from redbolt._redis.engine import Engine
+from redbolt._redis.engine.drivers import LockSpec
 
 __all__ = ["BlockingLock", "RedisLock"]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from operator import attrgetter
 
-from redbolt._engine.drivers import Operation, RunNested, Sender
-from redbolt._holders.callers import Caller, lease_of
-from redbolt._holders.permits import next_permit
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt.lease import Lease
+from redbolt._locks.holders.callers import Caller, lease_of
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.permits import next_permit
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._redis.engine.drivers import Operation, RunNested, Sender
 
 __all__ = [
     "is_held_by",

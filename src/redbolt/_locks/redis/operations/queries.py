@@ -7,19 +7,20 @@ from datetime import UTC, datetime
 from functools import partial
 
 from redbolt._base.tokens import read_label
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.redirected_commands import retry_while_redirected
-from redbolt._holders.callers import Caller
-from redbolt._holders.labels import Holder
-from redbolt._holders.loss_messages import explain_loss, missing_token_reason
-from redbolt._holders.release_reminder import add_release_reminder
-from redbolt._holders.reports import report_loss
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import lease_of_caller, run_on_lease_engine, uses_other_engine
-from redbolt._operations.unconfirmed import wait_for_releases
-from redbolt._redis.commands import (
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.labels import Holder
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss, missing_token_reason
+from redbolt._locks.holders.release_reminder import add_release_reminder
+from redbolt._locks.holders.reports import report_loss
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import lease_of_caller, run_on_lease_engine, uses_other_engine
+from redbolt._locks.redis.operations.unconfirmed import wait_for_releases
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.engine.redirected_commands import retry_while_redirected
+from redbolt._redis.protocol.commands import (
     CONFIRM_OWNER,
     EXISTS,
     IS_OWNER,
@@ -27,10 +28,9 @@ from redbolt._redis.commands import (
     REENTRANT_IS_OWNER,
     Command,
 )
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED, NO, REFUSED, YES
 from redbolt.errors import LockError, quoted
-from redbolt.lease import Lease
 
 __all__ = ["check_owned", "find_holder", "is_locked", "is_owner", "query_number"]
 

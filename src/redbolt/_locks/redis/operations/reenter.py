@@ -14,26 +14,30 @@ from functools import partial
 from typing import Any, Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Sender, Sleep
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._holders.reports import report_loss
-from redbolt._operations import leases, replication
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import run_on_lease_engine, uses_other_engine
-from redbolt._operations.restore import restore_lease
-from redbolt._operations.restore_throttle import can_await_all, claim_lease_restore, return_restore_claim
-from redbolt._operations.ttl_write import send_ttl, warn_if_capped
-from redbolt._operations.wait_for_renewal import wait_for_renewal
-from redbolt._operations.write_order import Writer, run_in_order
-from redbolt._profile.layout import settings_for
-from redbolt._profile.options import NEVER, AcquireOptions
-from redbolt._redis.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
+from redbolt._base.retry import Retry
+from redbolt._locks.holders.lease import Hold, Lease, Terms
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.reports import report_loss
+from redbolt._locks.redis.operations import leases, replication
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import run_on_lease_engine, uses_other_engine
+from redbolt._locks.redis.operations.restore import restore_lease
+from redbolt._locks.redis.operations.restore_throttle import (
+    can_await_all,
+    claim_lease_restore,
+    return_restore_claim,
+)
+from redbolt._locks.redis.operations.ttl_write import send_ttl, warn_if_capped
+from redbolt._locks.redis.operations.wait_for_renewal import wait_for_renewal
+from redbolt._locks.redis.operations.write_order import Writer, run_in_order
+from redbolt._locks.redis.profile.layout import settings_for
+from redbolt._locks.redis.profile.options import NEVER, AcquireOptions
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Sender, Sleep
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, UNDECIDED, drift_ns, validity_end_ns
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 from redbolt.errors import SetupError
-from redbolt.lease import Hold, Lease, Terms
-from redbolt.retry import Retry
 
 __all__ = ["acquire_nested", "hold_count", "release_nested", "renew_with_terms"]
 

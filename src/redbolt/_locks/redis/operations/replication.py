@@ -1,4 +1,4 @@
-"""What an operation does if its write has waited for replicas; see `redbolt._redis.replicas`.
+"""What an operation does if its write has waited for replicas; see `redbolt._redis.protocol.replicas`.
 
 1. If the primary is replaced before its replicas have confirmed a write, the write is tried once more.
 2. A fixed lease is restarted if its grant has waited long for a missing replica.
@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from redbolt._base.clock import now_ns
 from redbolt._base.log import warn_once
-from redbolt._clients.replicated_node import has_required_replicas, replicas_of
-from redbolt._engine import Engine
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.quorum import FAULT, NOT_CONFIRMED, NOT_REPLICATED
-from redbolt._redis.replicas import STALLED_GRANT_NS
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._redis.clients.replicated_node import has_required_replicas, replicas_of
+from redbolt._redis.engine import Engine
+from redbolt._redis.protocol.quorum import FAULT, NOT_CONFIRMED, NOT_REPLICATED
+from redbolt._redis.protocol.replicas import STALLED_GRANT_NS
 
 __all__ = [
     "has_stalled",

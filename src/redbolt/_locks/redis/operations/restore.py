@@ -1,7 +1,7 @@
 """After a successful extension, restores the token on servers that lost it, for example in a restart.
 
 Otherwise the lock may be left on a bare quorum, and the next server restart would allow a second holder. The
-engines do the same after a renewal; see rule 12 of `redbolt._engine.contract`.
+engines do the same after a renewal; see rule 12 of `redbolt._redis.engine.contract`.
 
 The token is written only to servers that reported it missing, because a write that gets no reply is rolled
 back, which could delete a valid key. A token is restored at most once a second, so that a forced unlock can
@@ -13,14 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Settings, Votes
-from redbolt._engine.drivers import Attempt, LockSpec, Operation, Request, Sender
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._profile.layout import CommandCall
-from redbolt._redis.commands import Command
-from redbolt._redis.quorum import NO, OPEN
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.profile.layout import CommandCall
+from redbolt._redis.engine import Settings, Votes
+from redbolt._redis.engine.drivers import Attempt, LockSpec, Operation, Request, Sender
+from redbolt._redis.protocol.commands import Command
+from redbolt._redis.protocol.quorum import NO, OPEN
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 
 __all__ = ["restore", "restore_lease"]
 

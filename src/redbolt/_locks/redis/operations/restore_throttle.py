@@ -1,5 +1,5 @@
-"""Limits how often a lease extension checks for servers that lost the key. `redbolt._operations.restore` then
-rewrites the key.
+"""Limits how often a lease extension checks for servers that lost the key.
+`redbolt._locks.redis.operations.restore` then rewrites the key.
 """
 
 from __future__ import annotations
@@ -8,10 +8,10 @@ from functools import lru_cache
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._engine.registry import on_close
-from redbolt._redis.timeouts import max_timeout_ns
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._redis.engine.drivers import LockSpec, Sender
+from redbolt._redis.engine.registry import on_close
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 
 __all__ = ["can_await_all", "claim_lease_restore", "claim_restore", "return_restore_claim"]
 

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Attempt, Operation, Sender
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._operations.late_grants import hold_if_valid
-from redbolt._operations.leases import label_of
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import is_held_by
-from redbolt._operations.queries import find_holder
-from redbolt._operations.restore import restore_lease
-from redbolt._operations.restore_throttle import can_await_all
-from redbolt._operations.write_order import Writer, run_in_order
-from redbolt._profile.options import AcquireOptions
-from redbolt._redis.commands import RESUME
-from redbolt._redis.quorum import FAULT, OPEN, REFUSED
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations.late_grants import hold_if_valid
+from redbolt._locks.redis.operations.leases import label_of
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import is_held_by
+from redbolt._locks.redis.operations.queries import find_holder
+from redbolt._locks.redis.operations.restore import restore_lease
+from redbolt._locks.redis.operations.restore_throttle import can_await_all
+from redbolt._locks.redis.operations.write_order import Writer, run_in_order
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Attempt, Operation, Sender
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.protocol.commands import RESUME
+from redbolt._redis.protocol.quorum import FAULT, OPEN, REFUSED
 from redbolt.errors import LockError, quoted
-from redbolt.lease import Lease
 
 __all__ = ["ResumeOptions", "exchange_token", "raise_not_resumed"]
 

@@ -1,11 +1,11 @@
 """`acquire_lease` and `release_lease`, which begin and end every lease of a thread.
 
 The first acquire attempt and the delete are sent directly. If such a request is refused or fails, the
-generator `acquire` or `release` continues with the same lease and votes. `redbolt._operations.async_steps`
-has the asyncio versions.
+generator `acquire` or `release` continues with the same lease and votes.
+`redbolt._locks.redis.operations.async_steps` has the asyncio versions.
 
 A lock calls these functions through its ``_lock_steps``, which is this module or its Cython implementation,
-``_core/steps.pxi``. Both implement `redbolt._operations.steps_protocol.LockSteps` and work on the same
+``_core/steps.pxi``. Both implement `_locks.redis.operations.steps_protocol.LockSteps` and work on the same
 objects, so calls to the two implementations can be mixed.
 """
 
@@ -16,15 +16,14 @@ from redbolt._base.clock import now_ns
 from redbolt._base.interpreter import running_generators
 from redbolt._base.process import check_process
 from redbolt._base.tokens import new_token
-from redbolt._engine import Votes
-from redbolt._engine.drivers import run
-from redbolt._holders.blocks import Block, forget_block
-from redbolt._holders.callers import calling_thread, lease_of
-from redbolt._holders.reports import ReleaseReport, report_acquire, report_failure
-from redbolt._holders.with_statements import exit_of_statement, watch_block
-from redbolt._operations.acquire import acquire
-from redbolt._operations.acquisition import Acquisition
-from redbolt._operations.leases import (
+from redbolt._locks.holders.blocks import Block, forget_block
+from redbolt._locks.holders.callers import calling_thread, lease_of
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._locks.holders.with_statements import exit_of_statement, watch_block
+from redbolt._locks.redis.operations.acquire import acquire
+from redbolt._locks.redis.operations.acquisition import Acquisition
+from redbolt._locks.redis.operations.leases import (
     after_attempt,
     after_release,
     begin_block,
@@ -40,14 +39,15 @@ from redbolt._operations.leases import (
     prepare_first_attempt,
     queue_of,
 )
-from redbolt._operations.lock_protocols import BlockingLock, RedisLock
-from redbolt._operations.release import release
-from redbolt._operations.unconfirmed import send_release
-from redbolt._profile.options import AcquireOptions
-from redbolt._redis.packing import pack_arguments
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.redis.operations.lock_protocols import BlockingLock, RedisLock
+from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.operations.unconfirmed import send_release
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import run
+from redbolt._redis.protocol.packing import pack_arguments
 from redbolt.errors import LockError
-from redbolt.lease import Lease
 
 __all__ = [
     "acquire_lease",

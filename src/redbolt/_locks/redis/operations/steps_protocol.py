@@ -7,24 +7,24 @@ from typing import TYPE_CHECKING, Protocol
 if TYPE_CHECKING:
     from types import MethodType
 
-    from redbolt._engine import Settings, Votes
-    from redbolt._engine.drivers import RequestFields, Sender
-    from redbolt._holders.blocks import Block
-    from redbolt._holders.callers import Caller
-    from redbolt._operations.lock_protocols import BlockingLock, RedisLock
-    from redbolt._profile.options import AcquireOptions
-    from redbolt._waiting.queue import Queue
-    from redbolt._waiting.waiter import PipelinedCommands
-    from redbolt.lease import Lease
+    from redbolt._locks.holders.blocks import Block
+    from redbolt._locks.holders.callers import Caller
+    from redbolt._locks.holders.lease import Lease
+    from redbolt._locks.redis.operations.lock_protocols import BlockingLock, RedisLock
+    from redbolt._locks.redis.profile.options import AcquireOptions
+    from redbolt._locks.redis.waiting.queue import Queue
+    from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+    from redbolt._redis.engine import Settings, Votes
+    from redbolt._redis.engine.drivers import RequestFields, Sender
 
 __all__ = ["AttemptArguments", "LockSteps"]
 
 type AttemptArguments = tuple[Votes, bytes, bytes | None, Settings, tuple[bytes, ...]]
-"""The arguments of `redbolt._engine.Engine.attempt`."""
+"""The arguments of `redbolt._redis.engine.Engine.attempt`."""
 
 
 class LockSteps(Protocol):
-    """The interface of `redbolt._operations.steps`, where each function is documented.
+    """The interface of `redbolt._locks.redis.operations.steps`, where each function is documented.
 
     mypy checks that module against this protocol. `test_cython_steps_match_the_protocol_defaults` checks the
     Cython implementation.

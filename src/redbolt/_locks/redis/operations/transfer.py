@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from redbolt._base.clock import NEVER
-from redbolt._clients.replicated_node import without_replicas
-from redbolt._holders.callers import Caller, lease_of
-from redbolt._holders.generators import drop_holds_if_released
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._holders.loss_notifier import loss_notifier_for
-from redbolt._operations import leases, replication
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import lease_of_caller, require_lease
-from redbolt._operations.reenter import renew_with_terms
+from redbolt._locks.holders.callers import Caller, lease_of
+from redbolt._locks.holders.generators import drop_holds_if_released
+from redbolt._locks.holders.lease import Hold, Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.loss_notifier import loss_notifier_for
+from redbolt._locks.redis.operations import leases, replication
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import lease_of_caller, require_lease
+from redbolt._locks.redis.operations.reenter import renew_with_terms
+from redbolt._redis.clients.replicated_node import without_replicas
 from redbolt.errors import quoted
-from redbolt.lease import Hold, Lease
 
 __all__ = ["adopt", "hand_over"]
 

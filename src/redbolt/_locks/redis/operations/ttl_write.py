@@ -13,13 +13,13 @@ says, and keep a late delete away from other holders:
 3. On several nodes, a write of rule 1 goes first, and only the nodes that confirm it get the shortening. So a
    node that is down, hung or busy sets no cap, unless it fails between the two writes.
 4. If a server refuses the script, the command's ``fallback`` sets the TTL exactly, as it does in the watchdog
-   (rule 12 of `redbolt._engine.contract`). Unless it is meant to shorten, it caps the lease only if it gets
+   (rule 12 of `_redis.engine.contract`). Unless it is meant to shorten, it caps the lease only if it gets
    no quorum, or else any pause of one server could end such a user's lease early.
 5. `Locker`, the manager style and redis-py's lock have no lease to cap. They always set the TTL exactly.
 6. A token is deleted in the background only if it is unique. That excludes a caller's own token after
    ``install()`` and in the compat classes; see `redbolt.compat.redis_py._waiting.is_generated`.
 
-`redbolt._operations.replication` has the rules for ``replicas=``.
+`redbolt._locks.redis.operations.replication` has the rules for ``replicas=``.
 """
 
 from __future__ import annotations
@@ -27,17 +27,26 @@ from __future__ import annotations
 import logging
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Request, RunNested, Sender, request_from
-from redbolt._engine.outcomes import met_failover
-from redbolt._engine.script_refusals import is_script_refused
-from redbolt._operations import replication
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.write_order import Writer
-from redbolt._redis.quorum import FAULT, GRANTED, OPEN, REFUSED, UNDECIDED, YES, drift_ns, validity_end_ns
-from redbolt._redis.server_errors import is_permanent_rejection, is_server_state_error
-from redbolt._redis.timeouts import EncodedTimeout
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.operations import replication
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.write_order import Writer
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Request, RunNested, Sender, request_from
+from redbolt._redis.engine.outcomes import met_failover
+from redbolt._redis.engine.script_refusals import is_script_refused
+from redbolt._redis.protocol.quorum import (
+    FAULT,
+    GRANTED,
+    OPEN,
+    REFUSED,
+    UNDECIDED,
+    YES,
+    drift_ns,
+    validity_end_ns,
+)
+from redbolt._redis.protocol.server_errors import is_permanent_rejection, is_server_state_error
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["TtlWrite", "send_ttl", "warn_if_capped"]
 

@@ -21,15 +21,15 @@ from redbolt._base import events, process
 from redbolt._base.background import OnDemandThread, real_lock
 from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
-from redbolt._engine.drivers import Operation, Sender, Sleep
-from redbolt._engine.registry import on_close
-from redbolt._holders.loss_messages import log_loss
-from redbolt._operations import leases
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._redis.commands import COMMANDS
-from redbolt._redis.timeouts import max_timeout_ns
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.redis.operations import leases
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._redis.engine.drivers import Operation, Sender, Sleep
+from redbolt._redis.engine.registry import on_close
+from redbolt._redis.protocol.commands import COMMANDS
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 from redbolt.errors import quoted
-from redbolt.lease import Lease
 
 __all__ = ["has_sent_release", "may_have_overtaken_release", "send_release", "wait_for_releases"]
 

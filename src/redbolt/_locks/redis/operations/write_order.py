@@ -1,7 +1,7 @@
 """Lets the calls of this process that write one token, such as extensions, run one at a time.
 
 An engine queues a write behind another thread's unanswered write of the same token, and does not read its
-reply; see rule 4 of `redbolt._engine.contract`. A healthy node then counts as failed. Also, an extension is
+reply; see rule 4 of `_redis.engine.contract`. A healthy node then counts as failed. Also, an extension is
 computed from the result of the previous one.
 
 The writers wait in order of arrival. No mutex is used, because a signal handler or a finalizer may run at any
@@ -21,17 +21,17 @@ from typing import TYPE_CHECKING, Final, cast
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Sender, Sleep, Wait, WakeEvent
-from redbolt._redis.quorum import FAULT, UNDECIDED
-from redbolt._redis.timeouts import EncodedTimeout, max_timeout_ns
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Sender, Sleep, Wait, WakeEvent
+from redbolt._redis.protocol.quorum import FAULT, UNDECIDED
+from redbolt._redis.protocol.timeouts import EncodedTimeout, max_timeout_ns
 from redbolt.errors import NodesUnavailable, SetupError
 
 if TYPE_CHECKING:
     import weakref
     from asyncio import AbstractEventLoop
 
-    from redbolt.lease import Lease
+    from redbolt._locks.holders.lease import Lease
 
 __all__ = [
     "QUEUED_BEHIND",

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import ClassVar
 
-from redbolt._engine import Settings, Votes
-from redbolt._redis.commands import (
+from redbolt._locks.holders.lease import Lease, Terms
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import Settings, Votes
+from redbolt._redis.protocol.commands import (
     ACQUIRE,
     EXISTS,
     HAND_OFF,
@@ -18,10 +20,8 @@ from redbolt._redis.commands import (
     SHORTEN,
     Command,
 )
-from redbolt._redis.keys import related_key
-from redbolt._redis.timeouts import EncodedTimeout
-from redbolt.lease import Lease, Terms
-from redbolt.node import Node
+from redbolt._redis.protocol.keys import related_key
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 
 __all__ = ["CommandCall", "Layout", "StringLayout", "related_key", "settings_for"]
 

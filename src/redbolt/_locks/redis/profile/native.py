@@ -6,11 +6,11 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from redbolt._profile.layout import Layout
-from redbolt._profile.profile import Profile
+from redbolt._locks.redis.profile.layout import Layout
+from redbolt._locks.redis.profile.profile import Profile
 
 if TYPE_CHECKING:
-    from redbolt._operations.steps_protocol import LockSteps
+    from redbolt._locks.redis.operations.steps_protocol import LockSteps
 
 __all__ = ["set_up_from_cache", "steps_for"]
 
@@ -24,7 +24,7 @@ set_up_from_cache: Callable[..., bool] = _report_cache_miss
 
 
 def steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
-    """Return the Cython implementation of `redbolt._operations.steps` for locks with this `Profile`."""
+    """Return the Cython implementation of `_locks.redis.operations.steps` for locks with this `Profile`."""
     global set_up_from_cache
     core = import_module("redbolt._core")
     set_up_from_cache = core.set_up_from_cache

@@ -19,16 +19,16 @@ from redbolt._base.arguments import (
     seconds,
 )
 from redbolt._base.clock import NEVER
-from redbolt._clients.valkey_errors import Errors, errors_for
-from redbolt._holders.loss_notifier import OnLost
-from redbolt._redis.quorum import drift_ns
-from redbolt._redis.replicas import ReplicaOptions
-from redbolt._redis.timeouts import EncodedTimeout, adaptive_timeout_ns
-from redbolt._waiting.key_watch import WAIT_METHODS
-from redbolt._waiting.turn_limits import MAX_HANDOFFS
-from redbolt.lease import Terms
-from redbolt.node import Node
-from redbolt.retry import Retry
+from redbolt._base.retry import Retry
+from redbolt._locks.holders.lease import Terms
+from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.redis.waiting.key_watch import WAIT_METHODS
+from redbolt._locks.redis.waiting.turn_limits import MAX_HANDOFFS
+from redbolt._redis.clients.node import Node
+from redbolt._redis.clients.valkey_errors import Errors, errors_for
+from redbolt._redis.protocol.quorum import drift_ns
+from redbolt._redis.protocol.replicas import ReplicaOptions
+from redbolt._redis.protocol.timeouts import EncodedTimeout, adaptive_timeout_ns
 
 __all__ = [
     "DRIFT_FACTOR",
@@ -173,7 +173,7 @@ class LockOptions(NamedTuple):
         terms: the lease duration, and whether the lease is renewed.
         drift_factor: the maximum clock drift, as a fraction of the lease.
         quorum: how many servers must agree.
-        node_timeout_ns: how long a server may take to answer; see `redbolt._redis.timeouts`.
+        node_timeout_ns: how long a server may take to answer; see `redbolt._redis.protocol.timeouts`.
         thread_local: whether a lease belongs to the thread or task that acquired it.
         local_queue: whether the waiters of the process share one queue.
         max_handoffs: the maximum number of consecutive hand-offs between waiters in this process.

@@ -13,16 +13,16 @@ from redbolt._base.arguments import as_seconds, check_bool, key_bytes, seconds
 from redbolt._base.log import warn_once
 from redbolt._base.redirects import redirects
 from redbolt._base.system import ENGINE_VARIABLE, ENVIRONMENT
-from redbolt._clients.replicated_node import with_replicas
-from redbolt._clients.server_identity import aliases, servers_of, sort_key_of
-from redbolt._engine import Engine, is_slot_engine, on_close, on_idle, select_engine
-from redbolt._engine.drivers import LockSpec
-from redbolt._profile.layout import Layout, StringLayout, settings_for
-from redbolt._profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling_retry
-from redbolt._redis.commands import REENTRANT_ACQUIRE
-from redbolt._redis.timeouts import max_timeout_ns
-from redbolt._waiting.lock_registry import registry_for
-from redbolt.node import Node, with_grace, with_own_names
+from redbolt._locks.redis.profile.layout import Layout, StringLayout, settings_for
+from redbolt._locks.redis.profile.options import DRIFT_FACTOR, DefaultTimeout, LockOptions, polling_retry
+from redbolt._locks.redis.waiting.lock_registry import registry_for
+from redbolt._redis.clients.node import Node, with_grace, with_own_names
+from redbolt._redis.clients.replicated_node import with_replicas
+from redbolt._redis.clients.server_identity import aliases, servers_of, sort_key_of
+from redbolt._redis.engine import Engine, is_slot_engine, on_close, on_idle, select_engine
+from redbolt._redis.engine.drivers import LockSpec
+from redbolt._redis.protocol.commands import REENTRANT_ACQUIRE
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 
 __all__ = ["DefaultCount", "DefaultDelay", "Profile", "latest_profile", "profile_cache", "profile_for"]
 
@@ -71,7 +71,7 @@ class Profile:
         is_plain: whether the locks are plain string keys, and share their layout.
         has_extra_features: whether the locks use fencing, or a layout other than a plain string key.
         has_contended_fast_path: whether a contended acquire may use
-            `redbolt._operations.contended_fast_path`.
+            `redbolt._locks.redis.operations.contended_fast_path`.
         checks_names: whether each lock must check that its client would use the same key, or look up the
             engine for its cluster slot.
         needs_per_name_setup: whether a lock needs setup beyond `attributes`, because of `checks_names` or

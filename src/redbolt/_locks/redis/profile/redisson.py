@@ -6,10 +6,12 @@ from typing import ClassVar, Final
 
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
-from redbolt._engine import on_close, on_idle
-from redbolt._engine.contract import MAX_KEY
-from redbolt._profile.layout import CommandCall, Layout
-from redbolt._redis.commands import (
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.profile.layout import CommandCall, Layout
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import on_close, on_idle
+from redbolt._redis.engine.contract import MAX_KEY
+from redbolt._redis.protocol.commands import (
     COUNT_ACQUIRE,
     FAIR_ACQUIRE,
     FAIR_FORCE_UNLOCK,
@@ -43,9 +45,7 @@ from redbolt._redis.commands import (
     WRITE_SHORTEN,
     Command,
 )
-from redbolt._redis.keys import with_hash_tag
-from redbolt.lease import Lease
-from redbolt.node import Node
+from redbolt._redis.protocol.keys import with_hash_tag
 
 __all__ = [
     "CountLayout",

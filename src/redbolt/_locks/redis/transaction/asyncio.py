@@ -10,24 +10,24 @@ from typing import Any, Self, overload
 
 from redbolt._base import events
 from redbolt._base.interpreter import running_loop
-from redbolt._engine.drivers import Operation, Sender, run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._holders.generators import (
+from redbolt._locks.holders.generators import (
     GeneratorStep,
     drop_holds_if_released,
     holds_by_lease,
     is_used_by_generator,
 )
-from redbolt._holders.tasks import calling_task, resolve_caller
-from redbolt._holders.with_statements import exit_of_statement, watch_statement, watched_exit
-from redbolt._operations.acquire import raise_timeout
-from redbolt._operations.async_steps import acquire_lease, send_first_attempt
-from redbolt._operations.leases import hold_in_generator
-from redbolt._transaction.block import BlockTransaction
-from redbolt._transaction.call import TransactionCall, WaitingTransaction
-from redbolt._transaction.keys import Field, Key, Member
-from redbolt._transaction.transaction import Transaction
-from redbolt._transaction.update import Update
+from redbolt._locks.holders.tasks import calling_task, resolve_caller
+from redbolt._locks.holders.with_statements import exit_of_statement, watch_statement, watched_exit
+from redbolt._locks.redis.operations.acquire import raise_timeout
+from redbolt._locks.redis.operations.async_steps import acquire_lease, send_first_attempt
+from redbolt._locks.redis.operations.leases import hold_in_generator
+from redbolt._locks.redis.transaction.block import BlockTransaction
+from redbolt._locks.redis.transaction.call import TransactionCall, WaitingTransaction
+from redbolt._locks.redis.transaction.keys import Field, Key, Member
+from redbolt._locks.redis.transaction.transaction import Transaction
+from redbolt._locks.redis.transaction.update import Update
+from redbolt._redis.engine.drivers import Operation, Sender, run_async
+from redbolt._redis.engine.event_loop import loop_engine
 
 __all__ = ["AsyncTransaction", "TransactionCall", "update"]
 

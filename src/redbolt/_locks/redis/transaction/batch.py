@@ -14,9 +14,9 @@ from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._base.interpreter import is_at_raise
 from redbolt._base.interrupts import is_interrupt
-from redbolt._transaction.call import TransactionCall
-from redbolt._transaction.changes import UNCHANGED, Changes
-from redbolt._transaction.commands import (
+from redbolt._locks.redis.transaction.call import TransactionCall
+from redbolt._locks.redis.transaction.changes import UNCHANGED, Changes
+from redbolt._locks.redis.transaction.commands import (
     ASSIGN,
     ASSIGN_FIELD,
     DELETE,
@@ -30,11 +30,11 @@ from redbolt._transaction.commands import (
     Data,
     Item,
 )
-from redbolt._transaction.commit import Commit
-from redbolt._transaction.transaction import Transaction
+from redbolt._locks.redis.transaction.commit import Commit
+from redbolt._locks.redis.transaction.transaction import Transaction
 
 if TYPE_CHECKING:
-    from redbolt._transaction.update import Update
+    from redbolt._locks.redis.transaction.update import Update
 
 __all__ = ["NOT_PLAIN_FUNCTION_MESSAGE", "Batch", "Run"]
 

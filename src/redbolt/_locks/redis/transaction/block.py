@@ -6,19 +6,19 @@ from collections.abc import Sequence
 from typing import Any
 
 from redbolt._base import events
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._holders.blocks import Block
-from redbolt._holders.callers import Caller
-from redbolt._holders.reports import ReleaseReport
-from redbolt._holders.unentered_warning import NO_WARNING, WarnsIfUnentered
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._transaction.commit import Commit
-from redbolt._transaction.keys import Key
-from redbolt._transaction.lifecycle import HeldLocks
-from redbolt._transaction.transaction import Transaction
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.holders.blocks import Block
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.reports import ReleaseReport
+from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.transaction.commit import Commit
+from redbolt._locks.redis.transaction.keys import Key
+from redbolt._locks.redis.transaction.lifecycle import HeldLocks
+from redbolt._locks.redis.transaction.transaction import Transaction
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine.drivers import Operation, Sender
 from redbolt.errors import LockError
-from redbolt.lease import Lease
 
 __all__ = ["BlockTransaction"]
 
@@ -31,7 +31,7 @@ class BlockTransaction[Text: bytes | str = Any](Transaction[Text], WarnsIfUnente
     _commit: Commit | None = None
     _retry_until_ns = 0  # retry an unanswered commit at least until this time; see `Commit.resolve`
     _loss_text = ""  # replaces `Commit.loss_text`
-    _exit_watch: object = None  # detects an interrupted __exit__; see `redbolt._holders.with_statements`
+    _exit_watch: object = None  # detects an interrupted __exit__; see `_locks.holders.with_statements`
 
     @property
     def lease(self) -> Lease | None:

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from redbolt._base.arguments import Seconds, check_bool
 from redbolt._base.log import warn_once
-from redbolt._clients.key_names import PLAIN_KEY_FORM, KeyForm
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._profile.options import AcquireOptions
-from redbolt._redis.keys import check_braces
-from redbolt._redis.packing import pack_command
-from redbolt._transaction.commands import GET, Item
-from redbolt._transaction.keys import DataKeys
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.profile.options import AcquireOptions
+from redbolt._locks.redis.transaction.commands import GET, Item
+from redbolt._locks.redis.transaction.keys import DataKeys
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.clients.key_names import PLAIN_KEY_FORM, KeyForm
+from redbolt._redis.protocol.keys import check_braces
+from redbolt._redis.protocol.packing import pack_command
 
 if TYPE_CHECKING:
-    from redbolt._transaction.update import Update
+    from redbolt._locks.redis.transaction.update import Update
 
 __all__ = ["TransactionCall", "WaitingTransaction"]
 

@@ -14,25 +14,25 @@ from enum import Enum
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._clients.replicated_node import has_required_replicas
-from redbolt._engine import Votes
-from redbolt._engine.contract import OUTCOME_TEXT, TOO_LONG
-from redbolt._engine.drivers import LockSpec, Operation, Sender, Sleep, request_from
-from redbolt._engine.outcomes import causes
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._redis.packing import MAX_PACKED_BYTES, pack_command
-from redbolt._redis.quorum import GRANTED, NOT_REPLICATED
-from redbolt._redis.server_errors import is_permanent_rejection
-from redbolt._transaction.replies import Reply, decode_receipt
-from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.redis.transaction.replies import Reply, decode_receipt
+from redbolt._locks.redis.transaction.script import Script
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.clients.replicated_node import has_required_replicas
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import OUTCOME_TEXT, TOO_LONG
+from redbolt._redis.engine.drivers import LockSpec, Operation, Sender, Sleep, request_from
+from redbolt._redis.engine.outcomes import causes
+from redbolt._redis.protocol.packing import MAX_PACKED_BYTES, pack_command
+from redbolt._redis.protocol.quorum import GRANTED, NOT_REPLICATED
+from redbolt._redis.protocol.server_errors import is_permanent_rejection
 from redbolt.errors import (
     LockError,
     ReleaseUnconfirmed,
     is_setup_fault,
     quoted,
 )
-from redbolt.lease import Lease
 
 __all__ = ["IN_DOUBT", "NOT_WRITTEN", "WRITTEN", "Commit", "CommitState"]
 

@@ -6,13 +6,13 @@ from typing import NamedTuple
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Sender
-from redbolt._redis.quorum import validity_end_ns
-from redbolt._transaction.commands import CommandArguments
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import PipelinedCommands, Waiter
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.transaction.commands import CommandArguments
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands, Waiter
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Sender
+from redbolt._redis.protocol.quorum import validity_end_ns
 
 __all__ = ["CommitHandOff"]
 

@@ -9,11 +9,7 @@ from typing import Final
 from redis.crc import key_slot
 
 from redbolt._base.arguments import MAX_KEY
-from redbolt._clients.key_names import PLAIN_KEY_FORM, KeyForm, check_data_key
-from redbolt._engine import Engine
-from redbolt._redis.keys import RESULT_PREFIX, check_braces
-from redbolt._redis.packing import pack_command
-from redbolt._transaction.commands import (
+from redbolt._locks.redis.transaction.commands import (
     GET,
     HGET,
     ITEM_COMMAND,
@@ -24,6 +20,10 @@ from redbolt._transaction.commands import (
     SISMEMBER,
     Item,
 )
+from redbolt._redis.clients.key_names import PLAIN_KEY_FORM, KeyForm, check_data_key
+from redbolt._redis.engine import Engine
+from redbolt._redis.protocol.keys import RESULT_PREFIX, check_braces
+from redbolt._redis.protocol.packing import pack_command
 from redbolt.errors import quoted
 
 __all__ = ["DataKeys", "Field", "Key", "Member", "Value", "describe", "encode_value", "pack_reads"]

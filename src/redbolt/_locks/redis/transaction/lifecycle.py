@@ -12,36 +12,43 @@ from functools import lru_cache, partial
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token, on_discard
-from redbolt._clients.valkey_errors import Errors
-from redbolt._engine import Votes
-from redbolt._engine.contract import TOO_LONG
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._engine.outcomes import unavailable_error
-from redbolt._engine.redirected_commands import redirection, retry_while_redirected
-from redbolt._holders.callers import Caller, store_lease
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._holders.reports import report_interrupt
-from redbolt._operations.leases import (
+from redbolt._locks.holders.callers import Caller, store_lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.reports import report_interrupt
+from redbolt._locks.redis.operations.leases import (
     lease_acquired_since,
     undo,
     watch_for_loss,
 )
-from redbolt._operations.lock_protocols import RedisLock
-from redbolt._operations.ownership import is_held_by
-from redbolt._operations.release import release
-from redbolt._redis.commands import COMMANDS
-from redbolt._redis.keys import related_key
-from redbolt._redis.quorum import GRANTED, REFUSED
-from redbolt._transaction.call import TransactionCall
-from redbolt._transaction.changes import Changes
-from redbolt._transaction.commands import ITEM_COMMAND, MAX_BYTES, PTTL, CommandArguments, Data, Item
-from redbolt._transaction.commit import NOT_WRITTEN, WRITTEN, Commit
-from redbolt._transaction.commit_hand_off import CommitHandOff
-from redbolt._transaction.keys import describe, pack_reads
-from redbolt._transaction.script import Script
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.ownership import is_held_by
+from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.transaction.call import TransactionCall
+from redbolt._locks.redis.transaction.changes import Changes
+from redbolt._locks.redis.transaction.commands import (
+    ITEM_COMMAND,
+    MAX_BYTES,
+    PTTL,
+    CommandArguments,
+    Data,
+    Item,
+)
+from redbolt._locks.redis.transaction.commit import NOT_WRITTEN, WRITTEN, Commit
+from redbolt._locks.redis.transaction.commit_hand_off import CommitHandOff
+from redbolt._locks.redis.transaction.keys import describe, pack_reads
+from redbolt._locks.redis.transaction.script import Script
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.clients.valkey_errors import Errors
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import TOO_LONG
+from redbolt._redis.engine.drivers import Operation, Sender
+from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.engine.redirected_commands import redirection, retry_while_redirected
+from redbolt._redis.protocol.commands import COMMANDS
+from redbolt._redis.protocol.keys import related_key
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED
 from redbolt.errors import LockError, LockLost, quoted
-from redbolt.lease import Lease
 
 __all__ = ["HeldLocks"]
 

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
-from redbolt._transaction.commands import ASSIGN, DELETE, CommandArguments
+from redbolt._locks.redis.transaction.commands import ASSIGN, DELETE, CommandArguments
 
 __all__ = ["Reply", "add_low_bit_reads", "decode_receipt"]
 

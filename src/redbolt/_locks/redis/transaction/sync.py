@@ -8,14 +8,14 @@ from typing import Any, Self, overload
 
 from redbolt._base import events
 from redbolt._base.interpreter import get_frame
-from redbolt._engine.drivers import Operation, Sender, run
-from redbolt._holders.with_statements import exit_of_statement, watch_statement, watched_exit
-from redbolt._operations.acquire import raise_timeout
-from redbolt._transaction.block import BlockTransaction
-from redbolt._transaction.call import TransactionCall, WaitingTransaction
-from redbolt._transaction.keys import Field, Key, Member
-from redbolt._transaction.transaction import Transaction
-from redbolt._transaction.update import Update
+from redbolt._locks.holders.with_statements import exit_of_statement, watch_statement, watched_exit
+from redbolt._locks.redis.operations.acquire import raise_timeout
+from redbolt._locks.redis.transaction.block import BlockTransaction
+from redbolt._locks.redis.transaction.call import TransactionCall, WaitingTransaction
+from redbolt._locks.redis.transaction.keys import Field, Key, Member
+from redbolt._locks.redis.transaction.transaction import Transaction
+from redbolt._locks.redis.transaction.update import Update
+from redbolt._redis.engine.drivers import Operation, Sender, run
 
 __all__ = ["SyncTransaction", "TransactionCall", "update"]
 

@@ -2,7 +2,7 @@
 
 Each caller waits in the queue of the lock. The one that gets the lock runs its own function and those of the
 waiters behind it, each seeing the earlier functions' writes, and commits once; see
-`redbolt._transaction.batch`. These rules hold:
+`redbolt._locks.redis.transaction.batch`. These rules hold:
 
 1. The data of the waiters is read after they have begun to wait.
 2. A caller gets its result or exception only when the server has confirmed the batch.
@@ -24,20 +24,20 @@ from typing import Any, Final
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._holders.callers import Caller
-from redbolt._holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
-from redbolt._operations.acquire import acquire, raise_timeout
-from redbolt._operations.acquisition import Acquisition
-from redbolt._operations.leases import queue_of
-from redbolt._transaction.batch import NOT_PLAIN_FUNCTION_MESSAGE, Batch, Run
-from redbolt._transaction.call import TransactionCall, WaitingTransaction
-from redbolt._transaction.commands import MAX_KEYS, Data, Item
-from redbolt._transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, Commit
-from redbolt._transaction.lifecycle import HeldLocks
-from redbolt._transaction.transaction import Transaction
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
+from redbolt._locks.redis.operations.acquire import acquire, raise_timeout
+from redbolt._locks.redis.operations.acquisition import Acquisition
+from redbolt._locks.redis.operations.leases import queue_of
+from redbolt._locks.redis.transaction.batch import NOT_PLAIN_FUNCTION_MESSAGE, Batch, Run
+from redbolt._locks.redis.transaction.call import TransactionCall, WaitingTransaction
+from redbolt._locks.redis.transaction.commands import MAX_KEYS, Data, Item
+from redbolt._locks.redis.transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, Commit
+from redbolt._locks.redis.transaction.lifecycle import HeldLocks
+from redbolt._locks.redis.transaction.transaction import Transaction
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.drivers import Operation, Sender
 from redbolt.errors import LockError, LockLost, ReleaseUnconfirmed, TransactionConflict
 
 __all__ = ["MAX_BATCH", "MAX_RUNS", "Update"]

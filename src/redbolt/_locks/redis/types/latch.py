@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._lock.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
-from redbolt._lock.sync import SyncLock
-from redbolt._profile.redisson import LatchLayout
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.profile.redisson import LatchLayout
+from redbolt._locks.redis.types.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
+from redbolt._redis.engine.drivers import run
 
 __all__ = ["CountDownLatch"]
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
-from redbolt._profile.redisson import LatchLayout
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.profile.redisson import LatchLayout
+from redbolt._locks.redis.types.counters import CounterBase, count_down, read_count, set_count, wait_for_zero
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import loop_engine
 
 __all__ = ["CountDownLatch"]
 

@@ -2,11 +2,12 @@
 
 This module defines the public classes. The algorithm is implemented in:
 
-- Uncontended acquire and release: ``_operations/steps.py`` (native engine: ``_core/steps.pxi``).
-- Sending commands and counting votes: ``_pure/engine.py`` (native engine: ``_core/request.pxi``).
-- Waiting, for both engines: ``_operations/acquire.py`` and ``_waiting/wait_loop.py``.
+- Uncontended acquire and release: ``_locks/redis/operations/steps.py`` (native engine: ``_core/steps.pxi``).
+- Sending commands and counting votes: ``_redis/pure/engine.py`` (native engine: ``_core/request.pxi``).
+- Waiting, for both engines: ``_locks/redis/operations/acquire.py`` and ``_locks/redis/waiting/wait_loop.py``.
 
-See ``_lock/redlock.py`` for the Redlock-specific parts, and ``docs/internals/how-it-works.md`` for each step.
+See ``_locks/redis/base/redlock.py`` for the Redlock-specific parts, and ``docs/internals/how-it-works.md``
+for each step.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from __future__ import annotations
 from typing import Any, Self, overload
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._lock.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
-from redbolt._lock.resumed import Resumed, keep_resume_of_mixin
-from redbolt._lock.sync import SyncLock
-from redbolt._operations.by_key import acquire_key_in_thread
+from redbolt._locks.redis.base.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
+from redbolt._locks.redis.base.resumed import Resumed, keep_resume_of_mixin
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.operations.by_key import acquire_key_in_thread
+from redbolt._redis.engine.drivers import run
 
 __all__ = ["Grant", "Lock", "RedLock"]
 

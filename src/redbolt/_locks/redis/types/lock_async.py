@@ -6,13 +6,13 @@ from collections.abc import Coroutine
 from typing import Any, Self, overload
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._lock.async_resumed import AsyncResumed
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
-from redbolt._lock.resumed import keep_resume_of_mixin
-from redbolt._operations.by_key import acquire_key
+from redbolt._locks.redis.base.async_resumed import AsyncResumed
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.base.redlock import Grant, QuorumLock, is_manager_style_call, make_grant
+from redbolt._locks.redis.base.resumed import keep_resume_of_mixin
+from redbolt._locks.redis.operations.by_key import acquire_key
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import loop_engine
 
 __all__ = ["Grant", "Lock", "RedLock"]
 

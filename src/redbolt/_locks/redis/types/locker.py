@@ -17,24 +17,17 @@ from redbolt._base.arguments import (
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.connected import Connected, prefix_for, warn_of_ignored_defaults
 from redbolt._base.redirects import redirect, redirects
+from redbolt._base.retry import Retry
 from redbolt._base.signatures import constructor_of
-from redbolt._clients.replicated_node import with_replicas
-from redbolt._clients.urls import as_server_list
-from redbolt._clients.valkey_errors import errors_for
-from redbolt._engine import Engine, Votes, select_engine
-from redbolt._engine.drivers import LockSpec, run
-from redbolt._engine.factory import is_slot_engine
-from redbolt._operations.by_key import KeyOperations, acquire_key_in_thread
-from redbolt._profile.keywords import EngineName
-from redbolt._profile.options import (
+from redbolt._locks.keywords import EngineName
+from redbolt._locks.redis.operations.by_key import KeyOperations, acquire_key_in_thread
+from redbolt._locks.redis.profile.options import (
     DRIFT_FACTOR,
     REDLOCK_NODE_TIMEOUT,
     check_node_timeout,
     default_node_timeout,
 )
-from redbolt._redis.replicas import ReplicaOptions
-from redbolt._redis.timeouts import max_timeout_ns
-from redbolt.node import (
+from redbolt._redis.clients.node import (
     Node,
     NodeLike,
     _with_client_settings,
@@ -43,7 +36,14 @@ from redbolt.node import (
     with_grace,
     with_own_names,
 )
-from redbolt.retry import Retry
+from redbolt._redis.clients.replicated_node import with_replicas
+from redbolt._redis.clients.urls import as_server_list
+from redbolt._redis.clients.valkey_errors import errors_for
+from redbolt._redis.engine import Engine, Votes, select_engine
+from redbolt._redis.engine.drivers import LockSpec, run
+from redbolt._redis.engine.factory import is_slot_engine
+from redbolt._redis.protocol.replicas import ReplicaOptions
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 
 __all__ = ["Locker"]
 

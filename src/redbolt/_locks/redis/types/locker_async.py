@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from redbolt._base.arguments import Seconds, lease_ms
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._operations.by_key import acquire_key
-from redbolt._profile.options import DRIFT_FACTOR
-from redbolt.locker import _DEFAULT_TRIES, Keys, token_of
+from redbolt._locks.redis.operations.by_key import acquire_key
+from redbolt._locks.redis.profile.options import DRIFT_FACTOR
+from redbolt._locks.redis.types.locker import _DEFAULT_TRIES, Keys, token_of
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import loop_engine
 
 __all__ = ["Locker"]
 

@@ -8,21 +8,21 @@ from types import TracebackType
 from typing import Any, Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import LoopEngine
-from redbolt._holders.blocks import anchor_of_block
-from redbolt._holders.call_drivers import await_calls
-from redbolt._holders.callers import Caller
-from redbolt._holders.generators import GeneratorStep
-from redbolt._holders.multi import WaitLimits
-from redbolt._holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._holders.tasks import caller_for, calling_task, holding_task, resolve_caller
-from redbolt._holders.with_statements import exit_of_statement, watched_exit
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.multi import MultiBase
-from redbolt._lock.multi_atomic import acquire_atomically, release_atomically
-from redbolt._lock.transactions import AsyncTransactions
-from redbolt._operations.leases import hold_in_generator
+from redbolt._locks.holders.blocks import anchor_of_block
+from redbolt._locks.holders.call_drivers import await_calls
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.generators import GeneratorStep
+from redbolt._locks.holders.multi import WaitLimits
+from redbolt._locks.holders.multi_blocks import begin_blocks, end_blocks
+from redbolt._locks.holders.tasks import caller_for, calling_task, holding_task, resolve_caller
+from redbolt._locks.holders.with_statements import exit_of_statement, watched_exit
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.base.transactions import AsyncTransactions
+from redbolt._locks.redis.operations.leases import hold_in_generator
+from redbolt._locks.redis.types.multi_atomic import acquire_atomically, release_atomically
+from redbolt._locks.redis.types.multi_base import MultiBase
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import LoopEngine
 
 __all__ = ["MultiLock"]
 

@@ -18,25 +18,25 @@ from operator import attrgetter
 
 from redbolt._base import events
 from redbolt._base.clock import now_ns
-from redbolt._engine import Engine, Settings, Votes
-from redbolt._engine.drivers import Attempt, Operation, Request, RequestFields, Sender
-from redbolt._holders.callers import Caller
-from redbolt._holders.loss_messages import explain_loss
-from redbolt._holders.release_outcome import Outcome, ReleaseEvidence, classify_release
-from redbolt._holders.reports import ReleaseReport, report_acquire
-from redbolt._lock.base import LockBase
-from redbolt._operations.extend import restart_after_stall
-from redbolt._operations.leases import interrupt_release, keep_for_retry, undo
-from redbolt._operations.ownership import lease_of_caller
-from redbolt._operations.release import is_delete_only_delayed, release
-from redbolt._operations.steps_protocol import AttemptArguments
-from redbolt._profile.profile import Profile
-from redbolt._redis.commands import MAX_MULTI_KEYS, MULTI_ACQUIRE, MULTI_RELEASE
-from redbolt._redis.quorum import GRANTED
-from redbolt._redis.replicas import STALLED_GRANT_NS
-from redbolt._redis.timeouts import EncodedTimeout
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.release_outcome import Outcome, ReleaseEvidence, classify_release
+from redbolt._locks.holders.reports import ReleaseReport, report_acquire
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.operations.extend import restart_after_stall
+from redbolt._locks.redis.operations.leases import interrupt_release, keep_for_retry, undo
+from redbolt._locks.redis.operations.ownership import lease_of_caller
+from redbolt._locks.redis.operations.release import is_delete_only_delayed, release
+from redbolt._locks.redis.operations.steps_protocol import AttemptArguments
+from redbolt._locks.redis.profile.profile import Profile
+from redbolt._redis.engine import Engine, Settings, Votes
+from redbolt._redis.engine.drivers import Attempt, Operation, Request, RequestFields, Sender
+from redbolt._redis.protocol.commands import MAX_MULTI_KEYS, MULTI_ACQUIRE, MULTI_RELEASE
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._redis.protocol.replicas import STALLED_GRANT_NS
+from redbolt._redis.protocol.timeouts import EncodedTimeout
 from redbolt.errors import LockError, LockLost, quoted
-from redbolt.lease import Lease
 
 __all__ = [
     "LockLeasePairs",

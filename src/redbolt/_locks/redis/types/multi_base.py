@@ -16,11 +16,9 @@ from typing import Any
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.log import warn_once
-from redbolt._clients.valkey_errors import errors_for
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._holders.call_drivers import CallGenerator
-from redbolt._holders.callers import Caller, lease_of
-from redbolt._holders.multi import (
+from redbolt._locks.holders.call_drivers import CallGenerator
+from redbolt._locks.holders.callers import Caller, lease_of
+from redbolt._locks.holders.multi import (
     Group,
     MemberOperations,
     WaitLimits,
@@ -28,13 +26,15 @@ from redbolt._holders.multi import (
     refused_member,
     release_all,
 )
-from redbolt._holders.multi_base import MultiLockBase
-from redbolt._lock.base import LockBase
-from redbolt._lock.multi_atomic import acquire_atomically, release_atomically
-from redbolt._operations.acquire import raise_timeout
-from redbolt._operations.extend import reacquire
-from redbolt._operations.ownership import is_held_by
-from redbolt._operations.queries import is_owner
+from redbolt._locks.holders.multi_base import MultiLockBase
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.operations.acquire import raise_timeout
+from redbolt._locks.redis.operations.extend import reacquire
+from redbolt._locks.redis.operations.ownership import is_held_by
+from redbolt._locks.redis.operations.queries import is_owner
+from redbolt._locks.redis.types.multi_atomic import acquire_atomically, release_atomically
+from redbolt._redis.clients.valkey_errors import errors_for
+from redbolt._redis.engine.drivers import Operation, Sender
 from redbolt.errors import LockError, LockLost, quoted
 
 __all__ = ["MultiBase"]

@@ -6,11 +6,17 @@ from types import TracebackType
 from typing import Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run
-from redbolt._holders.release_errors import report_release_error
-from redbolt._lock.counters import CounterBase, add_permits, read_permits, set_permits, take_permits
-from redbolt._lock.sync import SyncLock
-from redbolt._profile.redisson import CountLayout
+from redbolt._locks.holders.release_errors import report_release_error
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.profile.redisson import CountLayout
+from redbolt._locks.redis.types.counters import (
+    CounterBase,
+    add_permits,
+    read_permits,
+    set_permits,
+    take_permits,
+)
+from redbolt._redis.engine.drivers import run
 from redbolt.errors import LockError
 
 __all__ = ["PlainSemaphore"]

@@ -6,12 +6,18 @@ from types import TracebackType
 from typing import Self
 
 from redbolt._base.arguments import Seconds
-from redbolt._engine.drivers import run_async
-from redbolt._engine.event_loop import loop_engine
-from redbolt._holders.release_errors import report_release_error
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.counters import CounterBase, add_permits, read_permits, set_permits, take_permits
-from redbolt._profile.redisson import CountLayout
+from redbolt._locks.holders.release_errors import report_release_error
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.profile.redisson import CountLayout
+from redbolt._locks.redis.types.counters import (
+    CounterBase,
+    add_permits,
+    read_permits,
+    set_permits,
+    take_permits,
+)
+from redbolt._redis.engine.drivers import run_async
+from redbolt._redis.engine.event_loop import loop_engine
 from redbolt.errors import LockError
 
 __all__ = ["PlainSemaphore"]

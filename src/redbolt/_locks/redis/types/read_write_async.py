@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from redbolt._lock.read_write import ReadWriteBase
-from redbolt._profile.redisson import ReadLayout, WriteLayout
-from redbolt.asyncio.reentrant import ReentrantLock
+from redbolt._locks.redis.profile.redisson import ReadLayout, WriteLayout
+from redbolt._locks.redis.types.read_write_base import ReadWriteBase
+from redbolt._locks.redis.types.reentrant_async import ReentrantLock
 
 __all__ = ["ReadLock", "ReadWriteLock", "WriteLock"]
 

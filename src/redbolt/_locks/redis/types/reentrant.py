@@ -2,9 +2,9 @@
 
 This module defines the public classes. The algorithm is implemented in:
 
-- Outermost acquire and release: ``_operations/steps.py`` (native engine: ``_core/steps.pxi``).
-- Nested acquire and release, for both engines: ``_operations/reenter.py``.
-- Data layout and choice of Lua scripts, for both engines: ``_profile/redisson.py``.
+- Outermost acquire and release: ``_locks/redis/operations/steps.py`` (native engine: ``_core/steps.pxi``).
+- Nested acquire and release, for both engines: ``_locks/redis/operations/reenter.py``.
+- Data layout and choice of Lua scripts, for both engines: ``_locks/redis/profile/redisson.py``.
 
 Requests and waiting work as for `Lock`; see ``lock.py`` and ``docs/internals/how-it-works.md``.
 """
@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from redbolt._engine.drivers import run
-from redbolt._lock.redlock import QuorumLock
-from redbolt._lock.sync import SyncLock
-from redbolt._operations.force_unlock import force_unlock
-from redbolt._operations.reenter import hold_count
-from redbolt._profile.layout import Layout
-from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
+from redbolt._locks.redis.base.redlock import QuorumLock
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.operations.force_unlock import force_unlock
+from redbolt._locks.redis.operations.reenter import hold_count
+from redbolt._locks.redis.profile.layout import Layout
+from redbolt._locks.redis.profile.redisson import FairLayout, FencedLayout, RedissonLayout
+from redbolt._redis.engine.drivers import run
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 

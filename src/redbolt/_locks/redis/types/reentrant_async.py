@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, ClassVar
 
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.redlock import QuorumLock
-from redbolt._operations.force_unlock import force_unlock
-from redbolt._operations.reenter import hold_count
-from redbolt._profile.layout import Layout
-from redbolt._profile.redisson import FairLayout, FencedLayout, RedissonLayout
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.base.redlock import QuorumLock
+from redbolt._locks.redis.operations.force_unlock import force_unlock
+from redbolt._locks.redis.operations.reenter import hold_count
+from redbolt._locks.redis.profile.layout import Layout
+from redbolt._locks.redis.profile.redisson import FairLayout, FencedLayout, RedissonLayout
 
 __all__ = ["FairLock", "FencedLock", "ReentrantLock", "ReentrantRedLock"]
 

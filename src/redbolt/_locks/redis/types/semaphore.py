@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from redbolt._engine.drivers import run
-from redbolt._lock.permits import PermitLock, count_permits
-from redbolt._lock.sync import SyncLock
+from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.types.semaphore_base import PermitLock, count_permits
+from redbolt._redis.engine.drivers import run
 
 __all__ = ["Semaphore"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any
 
-from redbolt._lock.asyncio import AsyncLock
-from redbolt._lock.permits import PermitLock, count_permits
+from redbolt._locks.redis.base.asyncio import AsyncLock
+from redbolt._locks.redis.types.semaphore_base import PermitLock, count_permits
 
 __all__ = ["Semaphore"]
 

@@ -9,21 +9,21 @@ from typing import Any, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, check_permits
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._engine import Votes
-from redbolt._engine.drivers import Operation, Sender
-from redbolt._holders.callers import Caller
-from redbolt._lock.base import LockBase
-from redbolt._operations.queries import query_number
-from redbolt._profile.keywords import UnfencedKeywords
-from redbolt._profile.layout import Layout
-from redbolt._profile.redisson import PermitLayout
-from redbolt._redis.command_definition import ALLOW_UNDECLARED_KEYS
-from redbolt._redis.commands import PERMIT_COUNT
-from redbolt._redis.keys import with_hash_tag
-from redbolt._redis.packing import pack_command
+from redbolt._locks.holders.callers import Caller
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.keywords import UnfencedKeywords
+from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.operations.queries import query_number
+from redbolt._locks.redis.profile.layout import Layout
+from redbolt._locks.redis.profile.redisson import PermitLayout
+from redbolt._redis.clients.node import Node, NodeLike
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import Operation, Sender
+from redbolt._redis.protocol.command_definition import ALLOW_UNDECLARED_KEYS
+from redbolt._redis.protocol.commands import PERMIT_COUNT
+from redbolt._redis.protocol.keys import with_hash_tag
+from redbolt._redis.protocol.packing import pack_command
 from redbolt.errors import quoted
-from redbolt.lease import Lease
-from redbolt.node import Node, NodeLike
 
 __all__ = ["PermitLock", "count_permits"]
 

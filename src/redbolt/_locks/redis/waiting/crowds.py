@@ -29,8 +29,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-from redbolt._engine import Engine, on_close, on_idle
-from redbolt.retry import jitter
+from redbolt._base.retry import jitter
+from redbolt._redis.engine import Engine, on_close, on_idle
 
 __all__ = ["Crowd", "RaceCounter", "crowd_of", "max_ignore_ns"]
 

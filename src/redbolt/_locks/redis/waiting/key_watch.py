@@ -13,14 +13,19 @@ from dataclasses import dataclass
 from typing import Final
 
 from redbolt._base.clock import NEVER
-from redbolt._engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TTL_REPORTED
-from redbolt._engine.drivers import Sender, Wait
-from redbolt._engine.listener import Listener, dispatcher_for
-from redbolt._waiting.queue import Queue, Waiting, WaitMethod
-from redbolt._waiting.server_queue import Ticket, TicketState, mark_queue_unsupported, no_queue_reason
-from redbolt._waiting.waiter import Waiter
+from redbolt._base.retry import jitter
+from redbolt._locks.redis.waiting.queue import Queue, Waiting, WaitMethod
+from redbolt._locks.redis.waiting.server_queue import (
+    Ticket,
+    TicketState,
+    mark_queue_unsupported,
+    no_queue_reason,
+)
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.contract import CLOSED_IN_HANDSHAKE, KEY_CHANGED, NODE_READY, TTL_REPORTED
+from redbolt._redis.engine.drivers import Sender, Wait
+from redbolt._redis.engine.listener import Listener, dispatcher_for
 from redbolt.errors import quoted
-from redbolt.retry import jitter
 
 __all__ = ["STALE_NS", "WAIT_METHODS", "KeyWatch", "exponential_backoff_ns"]
 

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from redbolt._base import process
-from redbolt._clients.server_identity import Servers, addresses_of, aliases, aliases_of
-from redbolt._engine import Engine
-from redbolt._holders.deadlocks import lease_sources
-from redbolt._redis.commands import Command
-from redbolt._waiting.queue import Queue
-from redbolt.lease import Lease
+from redbolt._locks.holders.deadlocks import lease_sources
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._redis.clients.server_identity import Servers, addresses_of, aliases, aliases_of
+from redbolt._redis.engine import Engine
+from redbolt._redis.protocol.commands import Command
 
 __all__ = [
     "MAX_STREAKS",

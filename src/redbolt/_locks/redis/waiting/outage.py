@@ -11,7 +11,7 @@ import threading
 from typing import Final
 
 from redbolt._base import process
-from redbolt.node import Node
+from redbolt._redis.clients.node import Node
 
 __all__ = ["Outage", "outage_of", "sanitize_for_log"]
 

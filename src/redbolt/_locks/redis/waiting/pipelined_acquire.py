@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from redbolt._engine import Settings
-from redbolt._engine.drivers import LockSpec
-from redbolt._redis.commands import HAND_OFF
-from redbolt._redis.packing import pack_command
-from redbolt._redis.timeouts import max_timeout_ns
+from redbolt._redis.engine import Settings
+from redbolt._redis.engine.drivers import LockSpec
+from redbolt._redis.protocol.commands import HAND_OFF
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 
 __all__ = ["PipelinedAcquire", "pipelined_acquire_for"]
 

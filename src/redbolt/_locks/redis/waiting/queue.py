@@ -15,21 +15,21 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._base.snapshots import snapshot
-from redbolt._engine import Engine, Votes, on_close, on_idle
-from redbolt._engine.contract import canonical_order
-from redbolt._engine.drivers import LockSpec, Sender
-from redbolt._waiting.outage import Outage, outage_of
-from redbolt._waiting.stalled_loops import LoopMonitors
-from redbolt._waiting.turn_limits import MAX_HANDOFFS, turn_limit_ns, updated_round_trip_ns
-from redbolt._waiting.waiter import Waiter
-from redbolt._waiting.waiter_list import new_waiter_list
-from redbolt.lease import Lease
-from redbolt.node import Node
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.waiting.outage import Outage, outage_of
+from redbolt._locks.redis.waiting.stalled_loops import LoopMonitors
+from redbolt._locks.redis.waiting.turn_limits import MAX_HANDOFFS, turn_limit_ns, updated_round_trip_ns
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.waiter_list import new_waiter_list
+from redbolt._redis.clients.node import Node
+from redbolt._redis.engine import Engine, Votes, on_close, on_idle
+from redbolt._redis.engine.contract import canonical_order
+from redbolt._redis.engine.drivers import LockSpec, Sender
 
 if TYPE_CHECKING:
-    from redbolt._operations.contended_fast_path import TicketCache
-    from redbolt._waiting.lock_registry import LockRegistry
-    from redbolt._waiting.server_queue import Ticket
+    from redbolt._locks.redis.operations.contended_fast_path import TicketCache
+    from redbolt._locks.redis.waiting.lock_registry import LockRegistry
+    from redbolt._locks.redis.waiting.server_queue import Ticket
 
 __all__ = ["HAND_OFF_WAIT_NS", "Queue", "SharedQueue", "WaitMethod", "Waiting"]
 
@@ -76,7 +76,7 @@ class Queue:
         registry: the registry that lists this queue and the key's lease; None for a private queue.
         registry_key: the lock's key and the engine, under which the registry lists this queue.
         ticket_cache: cached arguments for joining the server-side queue; see
-            `redbolt._operations.contended_fast_path`.
+            `redbolt._locks.redis.operations.contended_fast_path`.
         waiters: the waiters, in order of arrival. Only the first waiter contacts the servers.
         ticket: the server-side queue entry, while this process holds the lock; see `server_queue`.
         arrival: the arrival time of an abandoned ticket; the next ticket inherits its position.
@@ -140,7 +140,7 @@ class Queue:
 
     @property
     def order(self) -> tuple[int, ...]:
-        """The order in which nodes are contacted; see `redbolt._engine.contract.canonical_order`."""
+        """The order in which nodes are contacted; see `redbolt._redis.engine.contract.canonical_order`."""
         self._order = self._order or canonical_order(self.engine.nodes)
         return self._order
 
@@ -336,7 +336,7 @@ class Queue:
 
     def may_hand_off(self, lease: Lease, max_handoffs: int) -> bool:
         """Return whether the holder of ``lease`` may hand the lock directly to a waiter in this process; see
-        `redbolt._waiting.turn_limits`.
+        `redbolt._locks.redis.waiting.turn_limits`.
         """
         if self.handoffs >= max_handoffs:
             return False

@@ -8,9 +8,9 @@ second. This affects only the order, never mutual exclusion.
 from __future__ import annotations
 
 from redbolt._base.tokens import fresh_token
-from redbolt._engine.drivers import LockSpec
-from redbolt._waiting.queue import Queue, SharedQueue
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.queue import Queue, SharedQueue
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.drivers import LockSpec
 
 __all__ = ["ReaderQueue", "WriterQueue"]
 

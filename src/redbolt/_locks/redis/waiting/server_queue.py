@@ -21,16 +21,16 @@ from zlib import crc32
 from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine import Engine, Settings, Votes
-from redbolt._engine.contract import MAX_KEY, OUTCOME_TEXT
-from redbolt._engine.drivers import Attempt, AttemptArguments, LockSpec, Sender
-from redbolt._redis.commands import ACQUIRE, HAND_OFF, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
-from redbolt._redis.keys import has_stray_braces, related_key
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED
-from redbolt._redis.server_errors import classify_error, is_transient
-from redbolt._waiting.queue import Queue
-from redbolt._waiting.waiter import PipelinedCommands
+from redbolt._locks.redis.waiting.queue import Queue
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands
+from redbolt._redis.engine import Engine, Settings, Votes
+from redbolt._redis.engine.contract import MAX_KEY, OUTCOME_TEXT
+from redbolt._redis.engine.drivers import Attempt, AttemptArguments, LockSpec, Sender
+from redbolt._redis.protocol.commands import ACQUIRE, HAND_OFF, QUEUE_JOIN, QUEUE_LEAVE, QUEUE_QUIT, Command
+from redbolt._redis.protocol.keys import has_stray_braces, related_key
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._redis.protocol.server_errors import classify_error, is_transient
 
 __all__ = [
     "BEHIND",
@@ -80,7 +80,7 @@ def keys_of_queue(key: bytes) -> tuple[bytes, bytes]:
 
 
 def wake_up_keys_of(key: bytes) -> tuple[bytes, bytes]:
-    """Return the two wake-up keys of a lock's queue; see `redbolt._waiting.pipelined_acquire`."""
+    """Return the two wake-up keys of a lock's queue; see `redbolt._locks.redis.waiting.pipelined_acquire`."""
     tickets = keys_of_queue(key)[0]
     return tickets + b":door0", tickets + b":door1"
 

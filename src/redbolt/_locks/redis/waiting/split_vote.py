@@ -11,13 +11,13 @@ from collections.abc import Callable
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
-from redbolt._redis.commands import EXISTS, HOLDER_QUERIES
-from redbolt._redis.packing import pack_command
-from redbolt._redis.quorum import GRANTED, REFUSED, YES
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
-from redbolt.retry import jitter
+from redbolt._base.retry import jitter
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._redis.protocol.commands import EXISTS, HOLDER_QUERIES
+from redbolt._redis.protocol.packing import pack_command
+from redbolt._redis.protocol.quorum import GRANTED, REFUSED, YES
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 
 __all__ = ["has_holder", "is_split_vote", "retry_split_vote"]
 

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Final, cast
 
 from redbolt._base.clock import NEVER
 from redbolt._base.interpreter import running_loop
-from redbolt._engine.drivers import Sender
-from redbolt._waiting.waiter import Waiter
+from redbolt._locks.redis.waiting.waiter import Waiter
+from redbolt._redis.engine.drivers import Sender
 
 if TYPE_CHECKING:
-    from redbolt._engine.loop_engine import LoopEngine
-    from redbolt._waiting.queue import Queue
+    from redbolt._locks.redis.waiting.queue import Queue
+    from redbolt._redis.engine.loop_engine import LoopEngine
 
 __all__ = ["LoopMonitors"]
 

@@ -2,10 +2,11 @@
 
 Each attempt runs the Redlock algorithm (https://redis.io/docs/latest/develop/use/patterns/distributed-locks/)
 on one node or on all nodes in parallel. An attempt is made as soon as the key may be free on a quorum of
-nodes (`redbolt._waiting.key_watch`), bounded by an earliest and a latest time. A waiter that is queued behind
-other processes (`redbolt._waiting.server_queue`) makes only a final attempt, just before its deadline.
+nodes (`redbolt._locks.redis.waiting.key_watch`), bounded by an earliest and a latest time. A waiter that is
+queued behind other processes (`_locks.redis.waiting.server_queue`) makes only a final attempt, just before
+its deadline.
 
-If that queue is unavailable, a waiter backs off in a crowd (`redbolt._waiting.crowds`).
+If that queue is unavailable, a waiter backs off in a crowd (`redbolt._locks.redis.waiting.crowds`).
 
 Rules:
 
@@ -67,9 +68,25 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
-from redbolt._engine import Votes
-from redbolt._engine.contract import MESSAGE
-from redbolt._engine.drivers import (
+from redbolt._base.retry import Retry, jitter
+from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.waiting.crowds import RaceCounter, crowd_of
+from redbolt._locks.redis.waiting.key_watch import KeyWatch, exponential_backoff_ns
+from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
+from redbolt._locks.redis.waiting.outage import sanitize_for_log
+from redbolt._locks.redis.waiting.queue import HAND_OFF_WAIT_NS, Queue, WaitMethod
+from redbolt._locks.redis.waiting.server_queue import (
+    NEXT,
+    Ticket,
+    TicketState,
+    TicketTemplate,
+    is_queue_refusal,
+)
+from redbolt._locks.redis.waiting.split_vote import retry_split_vote
+from redbolt._locks.redis.waiting.waiter import PipelinedCommands, Waiter
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.contract import MESSAGE
+from redbolt._redis.engine.drivers import (
     MAX_WAIT_SLICE_NS,
     Attempt,
     AttemptArguments,
@@ -78,24 +95,14 @@ from redbolt._engine.drivers import (
     Sender,
     Wait,
 )
-from redbolt._engine.listener import Listener
-from redbolt._engine.outcomes import causes, describe_foreign_key, unavailable_error
-from redbolt._redis.quorum import GRANTED, NO, REFUSED, YES
-from redbolt._redis.timeouts import max_timeout_ns
-from redbolt._waiting.crowds import RaceCounter, crowd_of
-from redbolt._waiting.key_watch import KeyWatch, exponential_backoff_ns
-from redbolt._waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
-from redbolt._waiting.outage import sanitize_for_log
-from redbolt._waiting.queue import HAND_OFF_WAIT_NS, Queue, WaitMethod
-from redbolt._waiting.server_queue import NEXT, Ticket, TicketState, TicketTemplate, is_queue_refusal
-from redbolt._waiting.split_vote import retry_split_vote
-from redbolt._waiting.waiter import PipelinedCommands, Waiter
+from redbolt._redis.engine.listener import Listener
+from redbolt._redis.engine.outcomes import causes, describe_foreign_key, unavailable_error
+from redbolt._redis.protocol.quorum import GRANTED, NO, REFUSED, YES
+from redbolt._redis.protocol.timeouts import max_timeout_ns
 from redbolt.errors import SetupError, quoted
-from redbolt.lease import Lease
-from redbolt.retry import Retry, jitter
 
 if TYPE_CHECKING:
-    from redbolt._operations.lock_protocols import RedisLock
+    from redbolt._locks.redis.operations.lock_protocols import RedisLock
 
 __all__ = [
     "JOIN_CUTOFF_NS",
@@ -141,7 +148,7 @@ class TokenInDoubtError(Exception):
 
 
 class QueueEntries(NamedTuple):
-    """The queue entries that `redbolt._operations.contended_fast_path` created, for a `WaitLoop` to take
+    """The queue entries that `_locks.redis.operations.contended_fast_path` created, for a `WaitLoop` to take
     over.
 
     Attributes:
@@ -187,7 +194,7 @@ class WaitOptions(NamedTuple):
         waiting: the required waiting method, or None for the best method that the servers support.
         lock: the lock object, which is used to look up holders in this process during a long wait.
         check_deadlock: the deadlock check for a wait without a timeout or retry limit; see
-            `redbolt._holders.deadlocks.DeadlockCheck.poll`.
+            `redbolt._locks.holders.deadlocks.DeadlockCheck.poll`.
         can_change_token: whether the caller can begin again with another token; see `TokenInDoubtError`.
     """
 

@@ -1,4 +1,4 @@
-"""A thread or task in the queue of a lock; see `redbolt._waiting.queue`."""
+"""A thread or task in the queue of a lock; see `redbolt._locks.redis.waiting.queue`."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._engine import Votes
-from redbolt._engine.drivers import LockSpec, Sender, WakeEvent
-from redbolt.lease import Lease
+from redbolt._locks.holders.lease import Lease
+from redbolt._redis.engine import Votes
+from redbolt._redis.engine.drivers import LockSpec, Sender, WakeEvent
 
 if TYPE_CHECKING:
-    from redbolt._transaction.batch import Run
+    from redbolt._locks.redis.transaction.batch import Run
 
 __all__ = ["PipelinedCommands", "Waiter"]
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token
-from redbolt._engine.drivers import LockSpec, Operation, Request, Sender, Sleep
-from redbolt._redis.commands import QUEUE_LEAVE
-from redbolt._redis.timeouts import max_timeout_ns, remaining_timeout_ns
-from redbolt._waiting.queue import HOT_NS, Queue, WaitMethod
-from redbolt._waiting.server_queue import keys_of_queue, no_queue_reason, wake_up_keys_of
+from redbolt._locks.redis.waiting.queue import HOT_NS, Queue, WaitMethod
+from redbolt._locks.redis.waiting.server_queue import keys_of_queue, no_queue_reason, wake_up_keys_of
+from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender, Sleep
+from redbolt._redis.protocol.commands import QUEUE_LEAVE
+from redbolt._redis.protocol.timeouts import max_timeout_ns, remaining_timeout_ns
 
 __all__ = ["has_yielded", "yield_to_other_processes"]
 

@@ -1,4 +1,4 @@
-"""The MySQL and MariaDB dialect, using PyMySQL. See `redbolt._sql.connect_interface.ConnectInterface`.
+"""The MySQL and MariaDB dialect, using PyMySQL. See `redbolt._locks.sql.connect_interface.ConnectInterface`.
 
 On its own connections, redbolt turns ``autocommit`` on, even if ``init_connect`` turns it off, and sets
 ``sql_mode`` to ``STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION``. It lifts the restrictions of
@@ -21,10 +21,10 @@ except ModuleNotFoundError:
 else:
     require_version("pymysql")
 
-from redbolt._sql.mysql.connection import Connection
-from redbolt._sql.mysql.connector import read_settings, read_url
-from redbolt._sql.mysql.driver_conversion import adopt, connect_django, restore_table_access
-from redbolt._sql.mysql.statements import STATEMENTS
+from redbolt._locks.sql.mysql.connection import Connection
+from redbolt._locks.sql.mysql.connector import read_settings, read_url
+from redbolt._locks.sql.mysql.driver_conversion import adopt, connect_django, restore_table_access
+from redbolt._locks.sql.mysql.statements import STATEMENTS
 
 __all__ = [
     "PRODUCT",

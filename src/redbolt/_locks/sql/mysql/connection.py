@@ -13,15 +13,15 @@ from pymysql.constants.COMMAND import COM_QUERY
 from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.dialect import (
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.dialect import (
     Connector,
     Rows,
     Values,
 )
-from redbolt._sql.mysql.connector import open_connection
-from redbolt._sql.mysql.errors import STANDBY_MESSAGE, translate_error
-from redbolt._sql.mysql.statements import IS_WRITABLE
+from redbolt._locks.sql.mysql.connector import open_connection
+from redbolt._locks.sql.mysql.errors import STANDBY_MESSAGE, translate_error
+from redbolt._locks.sql.mysql.statements import IS_WRITABLE
 from redbolt.errors import SetupError
 
 __all__ = ["Connection"]
@@ -71,7 +71,7 @@ class _PyMySqlConnection(Protocol):
 
 
 class Connection:
-    """A MySQL connection that implements `redbolt._sql.managed_connection.Session`.
+    """A MySQL connection that implements `redbolt._locks.sql.managed_connection.Session`.
 
     If ``connector`` is given, it opens the connection through Django or SQLAlchemy.
     """

@@ -13,13 +13,13 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import pymysql
 from pymysql.constants import CLIENT, ER
 
-from redbolt._clients.url_typos import options_may_be_secret
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
-from redbolt._sql.dialect import Connector, Settings
-from redbolt._sql.mysql.errors import translate_error
-from redbolt._sql.mysql.option_file import read_option_file
-from redbolt._sql.mysql.tls import read_tls, unverified_context
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
+from redbolt._locks.sql.dialect import Connector, Settings
+from redbolt._locks.sql.mysql.errors import translate_error
+from redbolt._locks.sql.mysql.option_file import read_option_file
+from redbolt._locks.sql.mysql.tls import read_tls, unverified_context
+from redbolt._redis.clients.url_typos import options_may_be_secret
 from redbolt.errors import SetupError
 
 __all__ = ["TIMEOUTS", "connect", "open_connection", "read_settings", "read_url"]

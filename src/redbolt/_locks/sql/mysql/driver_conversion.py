@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import pymysql
 
-from redbolt._sql.connect_interface import ArgumentsGetter, read_row
-from redbolt._sql.dialect import Settings
-from redbolt._sql.framework_protocols import DjangoConnection
-from redbolt._sql.mysql.connector import TIMEOUTS, connect, read_settings
-from redbolt._sql.mysql.mysqlclient import connect_like_mysqlclient
+from redbolt._locks.sql.connect_interface import ArgumentsGetter, read_row
+from redbolt._locks.sql.dialect import Settings
+from redbolt._locks.sql.framework_protocols import DjangoConnection
+from redbolt._locks.sql.mysql.connector import TIMEOUTS, connect, read_settings
+from redbolt._locks.sql.mysql.mysqlclient import connect_like_mysqlclient
 
 __all__ = ["adopt", "connect_django", "restore_table_access"]
 
@@ -23,7 +23,7 @@ _READ_SESSION: Final = "SELECT CURRENT_ROLE(), DATABASE()"
 
 
 def connect_django(wrapper: DjangoConnection) -> object:
-    """See `redbolt._sql.connect_interface.ConnectInterface`. Django's mysqlclient backend also accepts
+    """See `redbolt._locks.sql.connect_interface.ConnectInterface`. Django's mysqlclient backend also accepts
     PyMySQL connections.
     """
     wrapper.get_connection_params = {**wrapper.get_connection_params(), **TIMEOUTS}.copy
@@ -35,7 +35,7 @@ def connect_django(wrapper: DjangoConnection) -> object:
 
 
 def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> object:
-    """See `redbolt._sql.connect_interface.ConnectInterface`."""
+    """See `redbolt._locks.sql.connect_interface.ConnectInterface`."""
     if isinstance(driver, pymysql.connections.Connection):
         return driver
 
@@ -58,7 +58,7 @@ def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> object:
 
 
 def restore_table_access(opened: object) -> None:
-    """See `redbolt._sql.connect_interface.ConnectInterface`. A no-op, since a MySQL role only adds to the
+    """See `_locks.sql.connect_interface.ConnectInterface`. A no-op, since a MySQL role only adds to the
     user's privileges.
     """
 

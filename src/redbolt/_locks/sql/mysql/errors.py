@@ -6,8 +6,8 @@ from typing import Final
 
 import pymysql
 
-from redbolt._sessions.backend import NoEffect, Unavailable
-from redbolt._sql.dialect import (
+from redbolt._locks.sessions.backend import NoEffect, Unavailable
+from redbolt._locks.sql.dialect import (
     Conflict,
     MissingTable,
 )

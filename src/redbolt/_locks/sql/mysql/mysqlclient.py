@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import pymysql
 
-from redbolt._sql.connect_interface import is_tls_option
-from redbolt._sql.dialect import Settings
-from redbolt._sql.mysql.connector import connect, read_settings
-from redbolt._sql.mysql.option_file import read_option_file
+from redbolt._locks.sql.connect_interface import is_tls_option
+from redbolt._locks.sql.dialect import Settings
+from redbolt._locks.sql.mysql.connector import connect, read_settings
+from redbolt._locks.sql.mysql.option_file import read_option_file
 
 __all__ = ["connect_like_mysqlclient"]
 

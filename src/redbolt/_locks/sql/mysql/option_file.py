@@ -9,7 +9,7 @@ from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from redbolt._sql.connect_interface import is_tls_option
+from redbolt._locks.sql.connect_interface import is_tls_option
 
 __all__ = ["read_option_file"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from redbolt._sql.dialect import (
+from redbolt._locks.sql.dialect import (
     ACQUIRE_ASSIGNMENTS,
     COLUMNS,
     INSERT_VALUES,

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from redbolt._clients.tls_files import load_client_certificate
+from redbolt._redis.clients.tls_files import load_client_certificate
 from redbolt.errors import SetupError
 
 __all__ = ["TlsRequirements", "read_tls", "unverified_context"]

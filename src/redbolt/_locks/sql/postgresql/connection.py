@@ -14,15 +14,15 @@ from psycopg.errors import Diagnostic
 from redbolt._base import greenlets
 from redbolt._base.clock import now_ns
 from redbolt._base.system import select
-from redbolt._sessions.backend import NoEffect, Unavailable
-from redbolt._sql.dialect import (
+from redbolt._locks.sessions.backend import NoEffect, Unavailable
+from redbolt._locks.sql.dialect import (
     Conflict,
     Connector,
     MissingTable,
     Rows,
     Values,
 )
-from redbolt._sql.postgresql.connector import open_connection
+from redbolt._locks.sql.postgresql.connector import open_connection
 from redbolt.errors import SetupError
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def _number_placeholders(statement: str) -> tuple[bytes, list[str]]:
 
 
 class Connection:
-    """A PostgreSQL connection that implements `redbolt._sql.managed_connection.Session`.
+    """A PostgreSQL connection that implements `redbolt._locks.sql.managed_connection.Session`.
 
     If ``connector`` is given, it opens the connection through Django or SQLAlchemy.
     """

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import psycopg
 
-from redbolt._clients.url_typos import options_may_be_secret
-from redbolt._sessions.backend import Unavailable
-from redbolt._sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
-from redbolt._sql.dialect import Connector, Settings
-from redbolt._sql.postgresql import hosts
+from redbolt._locks.sessions.backend import Unavailable
+from redbolt._locks.sql.connect_interface import PERCENT_ENCODING_HINT, describe_error, is_tls_option
+from redbolt._locks.sql.dialect import Connector, Settings
+from redbolt._locks.sql.postgresql import hosts
+from redbolt._redis.clients.url_typos import options_may_be_secret
 from redbolt.errors import SetupError
 
 __all__ = ["TIMEOUTS", "connect", "open_connection", "read_settings", "read_url"]

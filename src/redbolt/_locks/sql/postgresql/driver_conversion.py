@@ -18,13 +18,13 @@ from typing import Any, Final
 import psycopg
 from psycopg.rows import tuple_row
 
-from redbolt._sql.connect_interface import ArgumentsGetter, read_row
-from redbolt._sql.dialect import Settings
-from redbolt._sql.driver_protocols import is_asyncpg
-from redbolt._sql.framework_protocols import DjangoConnection
-from redbolt._sql.postgresql import hosts
-from redbolt._sql.postgresql.connector import TIMEOUTS, connect, read_settings
-from redbolt._sql.postgresql.tls import libpq_tls_settings
+from redbolt._locks.sql.connect_interface import ArgumentsGetter, read_row
+from redbolt._locks.sql.dialect import Settings
+from redbolt._locks.sql.driver_protocols import is_asyncpg
+from redbolt._locks.sql.framework_protocols import DjangoConnection
+from redbolt._locks.sql.postgresql import hosts
+from redbolt._locks.sql.postgresql.connector import TIMEOUTS, connect, read_settings
+from redbolt._locks.sql.postgresql.tls import libpq_tls_settings
 from redbolt.errors import SetupError
 
 __all__ = ["adopt", "connect_django", "restore_table_access"]
@@ -48,7 +48,7 @@ _READ_TABLE_SCHEMA: Final = (
 
 
 def connect_django(wrapper: DjangoConnection) -> psycopg.Connection:
-    """See `redbolt._sql.connect_interface.ConnectInterface`."""
+    """See `redbolt._locks.sql.connect_interface.ConnectInterface`."""
     params = wrapper.get_connection_params()
     wrapper.get_connection_params = {**TIMEOUTS, **hosts.with_last_good_host_first(params)}.copy
     wrapper.connect()
@@ -57,7 +57,7 @@ def connect_django(wrapper: DjangoConnection) -> psycopg.Connection:
 
 
 def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> psycopg.Connection:
-    """See `redbolt._sql.connect_interface.ConnectInterface`."""
+    """See `redbolt._locks.sql.connect_interface.ConnectInterface`."""
     if isinstance(driver, psycopg.Connection):
         return driver
     if isinstance(driver, psycopg.AsyncConnection):
@@ -91,7 +91,7 @@ def adopt(connection: Any, driver: Any, arguments: ArgumentsGetter) -> psycopg.C
 
 
 def restore_table_access(opened: psycopg.Connection) -> None:
-    """See `redbolt._sql.connect_interface.ConnectInterface`.
+    """See `redbolt._locks.sql.connect_interface.ConnectInterface`.
 
     Earlier redbolt versions set neither a role nor a search path, so a table that they created belongs to the
     session user.

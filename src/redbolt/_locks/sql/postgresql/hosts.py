@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import psycopg
 
-from redbolt._sql.call_thread import call_in_thread, dispose_later
-from redbolt._sql.dialect import Settings
+from redbolt._locks.sql.call_thread import call_in_thread, dispose_later
+from redbolt._locks.sql.dialect import Settings
 
 __all__ = ["connect_to_primary", "is_multi_host_primary_only", "remember_host", "with_last_good_host_first"]
 

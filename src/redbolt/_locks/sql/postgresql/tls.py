@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
-from redbolt._sql.dialect import Settings
+from redbolt._locks.sql.dialect import Settings
 from redbolt.errors import SetupError
 
 __all__ = ["libpq_tls_settings"]

@@ -1,15 +1,15 @@
--- Join or leave the server-side queue of processes that wait for a lock; see redbolt._waiting.server_queue.
--- Each waiter is identified by a token, its "ticket". A "turn" is the period for which one process keeps the
--- lock. It begins when the script offers the lock to the first waiter. The script can reserve the lock for
--- that waiter by storing its ticket in the lock's key.
+-- Join or leave the server-side queue of processes that wait for a lock; see
+-- redbolt._locks.redis.waiting.server_queue. Each waiter is identified by a token, its "ticket". A "turn" is
+-- the period for which one process keeps the lock. It begins when the script offers the lock to the first
+-- waiter. The script can reserve the lock for that waiter by storing its ticket in the lock's key.
 -- All actions share one script, so that it is already cached when a release pipelines it with EVALSHA.
 -- KEYS[1]     the lock's key
 -- KEYS[2]     a sorted set of the waiters' tickets, scored by arrival time
 -- KEYS[3]     a hash with the queue entry of each ticket, and the current turn. A new waiter adds the empty
 --             field "expires", which tells later waiters that the hash has a TTL.
--- KEYS[4..5]  leave only: the two wake-up keys; see redbolt._waiting.pipelined_acquire. Each is a sorted
---             set, and is signalled while it has a member. Turns alternate between the two keys, so that the
---             next waiter cannot consume the signal for a slow waiter.
+-- KEYS[4..5]  leave only: the two wake-up keys; see redbolt._locks.redis.waiting.pipelined_acquire. Each is a
+--             sorted set, and is signalled while it has a member. Turns alternate between the two keys, so
+--             that the next waiter cannot consume the signal for a slow waiter.
 -- ARGV[1]     the action:
 --             leave  remove the ticket's queue entry, and notify the next waiter
 --             quit   like leave, but also delete the lock's key if it is reserved for the ticket

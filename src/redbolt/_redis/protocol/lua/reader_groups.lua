@@ -1,5 +1,6 @@
 -- Helpers for the read-write lock scripts. The hash `waiting` holds the reader groups that wait for a writer.
--- The hash `admitted` holds the groups that may enter before the next writer. See _waiting/read_write_queues.py.
+-- The hash `admitted` holds the groups that may enter before the next writer. See
+-- _locks/redis/waiting/read_write_queues.py.
 -- include same_server.lua
 local is_moving = is_apart('', ':')
 local name = string.find(KEYS[1], '{', 1, true) and KEYS[1] or '{' .. KEYS[1] .. '}'

@@ -1,0 +1,1 @@
+"""Features that are built on the locks or on their engines."""

@@ -1,0 +1,1 @@
+"""The factories that `connect` returns."""

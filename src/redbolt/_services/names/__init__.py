@@ -1,0 +1,1 @@
+"""Builds names from templates and the arguments of a call."""

@@ -1,0 +1,1 @@
+"""What `Stock` and `RateLimiter` share: each call runs one script, without a lock."""

@@ -1,0 +1,1 @@
+"""Inspection, test servers and packaging. No lock or service depends on this package."""
