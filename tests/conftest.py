@@ -48,9 +48,7 @@ pytest_plugins = [
     f"tests.support.{name}" for name in ("selection", "shards", "parts", "timing_retries", "stalls")
 ]
 # Failed assertions in the helper modules of these folders show their values too.
-pytest.register_assert_rewrite(
-    *(f"tests.{folder}" for folder in ("asyncio", "compat", "engine", "lock", "operations", "waiting"))
-)
+pytest.register_assert_rewrite(*(f"tests.{folder}" for folder in ("compat", "locks.redis", "redis.engine")))
 
 # The engines to test. The variable lets a wheel without the native engine run the tests.
 ENGINE_KINDS = os.environ.get("REDBOLT_TEST_ENGINES", "native pure").split()

@@ -20,11 +20,11 @@ from redbolt._redis.engine.choice import load
 
 ENGINES = ("native", "pure")
 TESTS = [
-    "tests/lock/plain",
-    "tests/lock/reentrant",
-    "tests/lock/redlock/test_manager.py",
-    "tests/asyncio/locks",
-    "tests/transaction/test_transaction_data.py",
+    "tests/locks/redis/types/plain",
+    "tests/locks/redis/types/reentrant",
+    "tests/locks/redis/types/redlock/test_manager.py",
+    "tests/locks/redis/asyncio/locks",
+    "tests/locks/redis/transaction/test_transaction_data.py",
 ]
 
 

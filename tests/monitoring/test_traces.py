@@ -23,8 +23,8 @@ import redbolt.prometheus
 import redbolt.sql
 from redbolt._base import events
 from tests.compat.conftest import harness, library, mode  # noqa: F401
+from tests.locks.sql.conftest import database  # noqa: F401
 from tests.monitoring.test_monitoring import fresh_statistics  # noqa: F401
-from tests.sql.conftest import database  # noqa: F401
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401

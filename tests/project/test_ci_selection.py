@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance import cases
+from tests.system.conformance import cases
 from tests.upgrade import samples
 
 pytestmark = [pytest.mark.slow, pytest.mark.gate(whole=True)]
@@ -53,7 +53,7 @@ def tests(tmp_path_factory):
     paths = os.pathsep.join([str(folder), *filter(None, [os.environ.get("PYTHONPATH")])])
     environment = {**os.environ, "PYTHONPATH": paths, "REDBOLT_EVERY_VARIANT": "1"}
     options = ["-p", "recorder", "-W", "ignore", "--collect-only", "--long"]
-    command = [sys.executable, "-m", "pytest", *options, "tests/conformance", "tests/upgrade"]
+    command = [sys.executable, "-m", "pytest", *options, "tests/system/conformance", "tests/upgrade"]
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, done.stdout + done.stderr
     by_test = defaultdict(list)

@@ -60,7 +60,7 @@ EXPECTED_OUTPUT = {
 @pytest.mark.slow
 def test_every_example_has_expected_output_and_a_readme_entry() -> None:
     programs = {path.name for path in FOLDER.glob("*.py")}
-    # The example django_stock.py needs a database, so tests/sql runs it.
+    # The example django_stock.py needs a database, so tests/locks/sql runs it.
     assert programs == {*EXPECTED_OUTPUT, "django_stock.py"}
     assert set(re.findall(r"\]\((\w+\.py)\)", (FOLDER / "README.md").read_text())) == programs
 

@@ -1,5 +1,5 @@
-"""The library in virtual time, on simulated nodes that fail: see `tests.simulation`. `make simulate` runs
-many more seeds.
+"""The library in virtual time, on simulated nodes that fail: see `tests.system.simulation`. `make simulate`
+runs many more seeds.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation import (
+from tests.support.programs import finish
+from tests.system.simulation import (
     MUTANTS,
     simulate_exclusion,
     simulate_hot_lock,
     simulate_turns,
 )
-from tests.simulation.__main__ import scenarios_for
-from tests.simulation.mutual_exclusion import simulate_unconfirmed
-from tests.support.programs import finish
+from tests.system.simulation.__main__ import scenarios_for
+from tests.system.simulation.mutual_exclusion import simulate_unconfirmed
 
 
 def simulate(*arguments: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-m", "tests.simulation", *arguments],
+        [sys.executable, "-m", "tests.system.simulation", *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from tests.simulation import simulate_blocked_loop
-from tests.simulation.blocked_loop import BlockedLoop
-from tests.simulation.mutual_exclusion import NAME
+from tests.system.simulation import simulate_blocked_loop
+from tests.system.simulation.blocked_loop import BlockedLoop
+from tests.system.simulation.mutual_exclusion import NAME
 
 
 @pytest.mark.heavy

@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
-from tests.simulation import Violation, simulate_late_writes
-from tests.simulation.commands import Commands
-from tests.simulation.late_writes import LateWrites
+from tests.system.simulation import Violation, simulate_late_writes
+from tests.system.simulation.commands import Commands
+from tests.system.simulation.late_writes import LateWrites
 
 CI_SEEDS = range(10)
 

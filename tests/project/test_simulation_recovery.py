@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
-from tests.simulation import Violation, simulate_recovery
-from tests.simulation.recovery import KINDS
-from tests.simulation.sockets import Socket
-from tests.simulation.world import Server, World
+from tests.system.simulation import Violation, simulate_recovery
+from tests.system.simulation.recovery import KINDS
+from tests.system.simulation.sockets import Socket
+from tests.system.simulation.world import Server, World
 
 PING = b"*1\r\n$4\r\nPING\r\n"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance.lock_types import TYPES
+from tests.system.conformance.lock_types import TYPES
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
@@ -359,7 +359,9 @@ def test_stalls_option_pauses_the_test_process_and_its_servers(tmp_path):
 def test_mutual_exclusion_failure_is_not_retried_for_any_lock_type(tmp_path, monkeypatch):
     (tmp_path / "rare_fault.py").write_text(RARE_FAULT_PLUGIN)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    node_id = "tests/conformance/test_conformance.py::test_lock_is_held_inside_a_block_and_free_afterwards"
+    node_id = (
+        "tests/system/conformance/test_conformance.py::test_lock_is_held_inside_a_block_and_free_afterwards"
+    )
     command = [
         sys.executable,
         "-m",

@@ -10,9 +10,9 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 import redbolt.zookeeper
 from redbolt.local import LocalCluster, LocalSentinels
 from tests.cli.every_target.targets import SESSIONS, Target
+from tests.locks.zookeeper.conftest import zookeepers  # noqa: F401
 from tests.support.clients import urls_of
 from tests.support.databases import mariadb, postgresql  # noqa: F401
-from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 SERVER_FIXTURES = {"one": "valkeys", "several": "valkeys", "zookeeper": "zookeepers"}
 FIRST_SERVER_SLOTS = REDIS_CLUSTER_HASH_SLOTS // 3

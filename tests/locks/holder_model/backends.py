@@ -8,7 +8,7 @@ from redbolt._locks.redis.operations import unconfirmed
 from redbolt._locks.sessions import claims
 from redbolt._locks.sql import database
 from redbolt._locks.zookeeper import session
-from tests.conformance.servers import DatabaseServers, RedisServers, ZooKeeperServers, wake_sql_renewal
+from tests.system.conformance.servers import DatabaseServers, RedisServers, ZooKeeperServers, wake_sql_renewal
 
 from .model import Model, Options, SessionModel
 

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from tests.locks.zookeeper.conftest import zookeepers  # noqa: F401
 from tests.support.databases import mariadb, postgresql  # noqa: F401
-from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 
 @pytest.fixture

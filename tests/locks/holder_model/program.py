@@ -18,9 +18,9 @@ import pytest
 import redbolt
 from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
-from tests.conformance.lock_types import BY_NAME
 from tests.support.clients import SLACK
 from tests.support.machine_stalls import ThreadTimestamp
+from tests.system.conformance.lock_types import BY_NAME
 
 from .model import Options, SessionModel
 

@@ -14,12 +14,12 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.conformance.lock_types import BY_NAME
-from tests.conformance.servers import DEPLOYMENTS
 from tests.support.actors import Actor
 from tests.support.async_in_thread import LoopThread
 from tests.support.machine_stalls import StallMonitor
 from tests.support.owners import TaskOwner, ThreadOwner
+from tests.system.conformance.lock_types import BY_NAME
+from tests.system.conformance.servers import DEPLOYMENTS
 
 from . import backends
 from .machine import Holder, Jobs
@@ -27,7 +27,7 @@ from .model import Options
 
 PROGRAMS = int(os.environ.get("HOLDER_PROGRAMS", "120"))
 SEED = int(os.environ.get("HOLDER_SEED", "0"))
-FAILURE_LOG = Path(__file__).parents[2] / "build" / "holder-failures.log"
+FAILURE_LOG = Path(__file__).parents[3] / "build" / "holder-failures.log"
 BATCH = 500  # Hypothesis keeps all draws of a run, and a garbage collection of more would end short leases
 NAMES = "ReentrantLock Lock RedLock ReentrantRedLock FairLock FencedLock write read MultiLock"
 TYPES = [*map(BY_NAME.get, NAMES.split()), replace(BY_NAME["Semaphore"], arguments={"permits": 1})]

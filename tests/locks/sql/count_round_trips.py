@@ -15,8 +15,8 @@ from django.db import connection
 import redbolt.asyncio.sql
 import redbolt.sql
 from redbolt._base.clock import set_offset_ns
-from tests.sql.helpers import TIMEOUT, engine_for
-from tests.sql.idle_time import stay_idle
+from tests.locks.sql.helpers import TIMEOUT, engine_for
+from tests.locks.sql.idle_time import stay_idle
 from tests.support.actors import Actor
 from tests.support.clients import eventually
 from tests.support.owners import TaskOwner, ThreadOwner

@@ -9,7 +9,7 @@ import redbolt
 from redbolt._locks.sessions.backend import Unavailable
 from redbolt._locks.sql.row import RowGrant
 from redbolt.sql import Lock
-from tests.sql.helpers import TIMEOUT
+from tests.locks.sql.helpers import TIMEOUT
 from tests.support.clients import eventually
 
 pytestmark = pytest.mark.gate(whole=True)

@@ -11,7 +11,7 @@ import pytest
 from tests.support.clients import SLACK
 from tests.support.timing_checks import timing_check
 
-EXAMPLE = Path(__file__).parents[2] / "examples/django_stock.py"
+EXAMPLE = Path(__file__).parents[3] / "examples/django_stock.py"
 
 
 def run(url, *command, has_atomic_requests):

@@ -13,7 +13,7 @@ import pytest
 import redbolt.asyncio.sql
 from redbolt import SetupError
 from redbolt.sql import Lock
-from tests.sql.helpers import TIMEOUT, engine_for, execute_on_connect, listen, lock_once
+from tests.locks.sql.helpers import TIMEOUT, engine_for, execute_on_connect, listen, lock_once
 from tests.support import forked
 from tests.support.databases import PgBouncer
 

@@ -10,7 +10,7 @@ import pytest
 
 from redbolt import SetupError
 from redbolt.sql import Lock
-from tests.sql.helpers import engine_for, lock_once
+from tests.locks.sql.helpers import engine_for, lock_once
 from tests.support.tls_databases import CERTIFIED, UNCERTIFIED
 
 pytestmark = pytest.mark.optional

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import redbolt.asyncio.sql
 from redbolt import SetupError
 from redbolt.sql import Lock
-from tests.sql.helpers import TIMEOUT, engine_for, lock_once
+from tests.locks.sql.helpers import TIMEOUT, engine_for, lock_once
 
 pytestmark = pytest.mark.optional
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)

@@ -22,7 +22,7 @@ from redbolt.sql import Lock
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
 
-MANUAL = (Path(__file__).parents[2] / "docs/sql.md").read_text()
+MANUAL = (Path(__file__).parents[3] / "docs/sql.md").read_text()
 
 
 def other_process_url(database, number=1):

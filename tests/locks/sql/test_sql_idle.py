@@ -9,12 +9,12 @@ import pytest
 
 import redbolt
 from redbolt.sql import Lock
-from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, SQL_ROW
-from tests.sql.helpers import TIMEOUT, engine_for, listen
-from tests.sql.idle_time import stay_idle
+from tests.locks.sql.helpers import TIMEOUT, engine_for, listen
+from tests.locks.sql.idle_time import stay_idle
 from tests.support import forked
 from tests.support.clients import eventually
 from tests.support.round_trips import Network
+from tests.system.round_trips.table import DOCUMENTED_ROUND_TRIPS, SQL_ROW
 
 pytestmark = [pytest.mark.optional, pytest.mark.gate]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
@@ -35,9 +35,9 @@ def lock_with_idle_connection(database):
 
 def check_round_trips(server):
     arguments = [server.kind, str(server.port), server.certificate.path]
-    command = [sys.executable, "-m", "tests.sql.count_round_trips", *arguments]
+    command = [sys.executable, "-m", "tests.locks.sql.count_round_trips", *arguments]
     counts = json.loads(
-        forked.check_output(command, preload=forked.WEB, cwd=Path(__file__).parents[2], timeout=200)
+        forked.check_output(command, preload=forked.WEB, cwd=Path(__file__).parents[3], timeout=200)
     )
     assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 

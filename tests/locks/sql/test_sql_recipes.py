@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 import redbolt.sql
 from redbolt import LockLost
-from tests.sql.helpers import engine_for
+from tests.locks.sql.helpers import engine_for
 from tests.support import forked
 from tests.support.databases import PgBouncer
 from tests.support.docs import ROOT, block_with
@@ -35,7 +35,7 @@ def run_concurrent_buyers(database, alias, buyers):
         command = [
             sys.executable,
             "-m",
-            "tests.sql.django_concurrent_buyers",
+            "tests.locks.sql.django_concurrent_buyers",
             str(pooler.port),
             alias,
             str(buyers),

@@ -13,7 +13,7 @@ from redbolt._locks.sessions.backend import Unavailable
 from redbolt._locks.sql.address import Address
 from redbolt._locks.sql.row import RowGrant
 from redbolt.sql import Lock
-from tests.sql.idle_time import stay_idle
+from tests.locks.sql.idle_time import stay_idle
 from tests.support.clients import eventually
 from tests.support.databases import PgBouncer
 from tests.support.event_loops import eventually_async, run

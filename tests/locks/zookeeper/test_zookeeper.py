@@ -24,12 +24,12 @@ from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavail
 from redbolt._base.clock import now_ns
 from redbolt._locks.zookeeper.recipe import Contender
 from redbolt._locks.zookeeper.session import session_for
+from tests.locks.zookeeper.conftest import SESSION_TIMEOUT, Callers
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
 from tests.support.zookeeper import ZooKeepers
-from tests.zookeeper.conftest import SESSION_TIMEOUT, Callers
 
 pytestmark = pytest.mark.peers
 

@@ -3,7 +3,7 @@
 import pytest
 
 from redbolt import SetupError, zookeeper
-from tests.jobs.test_step_down import TIMEOUT, TestOnEachBackend, call, election
+from tests.services.jobs.test_step_down import TIMEOUT, TestOnEachBackend, call, election
 
 __all__ = ["TestOnEachBackend", "election"]
 pytestmark = [pytest.mark.peers, pytest.mark.slow]

@@ -7,11 +7,11 @@ from kazoo.security import OPEN_ACL_UNSAFE, make_acl
 
 import redbolt.zookeeper
 from redbolt import LockLost
+from tests.locks.zookeeper.conftest import SESSION_TIMEOUT, Callers
 from tests.support.actors import APIS
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.zookeeper import ZooKeepers, require
-from tests.zookeeper.conftest import SESSION_TIMEOUT, Callers
 
 pytestmark = [pytest.mark.peers, pytest.mark.slow]
 

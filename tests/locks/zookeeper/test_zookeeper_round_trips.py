@@ -4,9 +4,9 @@ import pytest
 
 from redbolt import zookeeper
 from redbolt._locks.zookeeper.session import Session
-from tests.round_trips.table import DOCUMENTED_ROUND_TRIPS, ZOOKEEPER_ROW
 from tests.support.round_trips import Network
 from tests.support.zookeeper import ZooKeepers, require
+from tests.system.round_trips.table import DOCUMENTED_ROUND_TRIPS, ZOOKEEPER_ROW
 
 pytestmark = [pytest.mark.peers, pytest.mark.gate]
 

@@ -101,7 +101,7 @@ def django_app(view, has_pool=False, **arguments):
     from django.http import HttpRequest
     from django.urls import path
 
-    from tests.until_commit.settings import django_database
+    from tests.services.until_commit.settings import django_database
 
     is_async = asyncio.iscoroutinefunction(view)
     urls = types.ModuleType("urls")

@@ -35,7 +35,7 @@ SCHEMA = (
 )
 IMPORTS = """import os
 from tests.long.flash_sale import parts
-from tests.until_commit.settings import sqlalchemy_url
+from tests.services.until_commit.settings import sqlalchemy_url
 """
 SERVERS = {
     "wsgi": "gunicorn --bind fd://{} --workers 4 --threads {} --preload --no-control-socket shop:served",

@@ -19,7 +19,7 @@ import redbolt.asyncio
 from tests.long.history.claims import CriticalSection
 from tests.long.history.lock_worker import now_ns
 from tests.long.history.mutants import HISTORY_MUTANTS
-from tests.simulation.mutants import mutated
+from tests.system.simulation.mutants import mutated
 
 __all__ = ["LOCK_NAMES"]
 

@@ -19,8 +19,8 @@ from redbolt import LockError, LockLost
 from tests.long.history.claims import Removal
 from tests.long.history.lock_worker import now_ns
 from tests.long.history.mutants import HISTORY_MUTANTS
-from tests.simulation.mutants import mutated
 from tests.support.actors import Actors
+from tests.system.simulation.mutants import mutated
 
 __all__ = ["TTL", "Tenure"]
 

@@ -29,9 +29,9 @@ from tests.long.history.lock_worker import now_ns
 from tests.long.history.mutants import HISTORY_MUTANTS
 from tests.long.history.processes import start_worker
 from tests.long.history.result import HistoryResult
-from tests.simulation.mutants import mutated
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.proxy import FaultProxy
+from tests.system.simulation.mutants import mutated
 
 __all__ = ["run_fairness_history"]
 

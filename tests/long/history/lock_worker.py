@@ -20,8 +20,8 @@ from redbolt import LockError
 from redbolt._base import clock as _clock
 from tests.long.history.claims import Event
 from tests.long.history.mutants import HISTORY_MUTANTS
-from tests.simulation.mutants import mutated
 from tests.support.actors import Actors
+from tests.system.simulation.mutants import mutated
 
 THREADS = 2
 LOCK_NAMES = ("one", "two", "three")

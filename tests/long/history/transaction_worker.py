@@ -31,7 +31,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt import LockError, ReleaseUnconfirmed
 from tests.long.history.mutants import HISTORY_MUTANTS
-from tests.simulation.mutants import mutated
+from tests.system.simulation.mutants import mutated
 
 __all__ = [
     "LAST",

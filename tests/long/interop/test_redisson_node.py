@@ -11,7 +11,7 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, LockTimeout, ReentrantLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
+from tests.locks.redis.types.reentrant.helpers import LockServer, Subscriber, owner_of
 from tests.long.interop.nodejs import NodeRedisson, RedissonLock
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from redbolt.local import LocalCluster, LocalSentinels
-from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlet_faults import NAME, wait_for_renewal
 from tests.long.process.test_greenlets import (
     LIBRARIES,
@@ -20,6 +19,7 @@ from tests.long.process.test_greenlets import (
     each_mode,
     require,
 )
+from tests.redis.clients.test_cluster import SlotMove
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.programs import expect, finish, program, send_line

@@ -9,13 +9,13 @@ from contextlib import contextmanager
 import pytest
 
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
-from tests.clients.test_cluster import SlotMove
 from tests.long.process.test_greenlets import (
     _no_guard_zones_on_the_stack,  # noqa: F401
     each_library,
     each_mode,
     require,
 )
+from tests.redis.clients.test_cluster import SlotMove
 from tests.support.clients import Client, eventually, raw
 from tests.support.programs import expect, finish, program, send_line
 from tests.support.programs.greenlets import patch_first_flags

@@ -19,6 +19,7 @@ import pytest
 
 from redbolt._base import process as _process
 from redbolt.local import LocalCluster, LocalNode, LocalNodes, LocalSentinels
+from tests.locks.zookeeper.conftest import zookeepers  # noqa: F401
 from tests.support.clients import SLACK, raw
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.deployments import LOCK_TYPES
@@ -32,7 +33,6 @@ from tests.support.programs.greenlets import (
     patch_first_flags,
 )
 from tests.support.timing_checks import timing_check
-from tests.zookeeper.conftest import zookeepers  # noqa: F401
 
 LIBRARIES = ("gevent", pytest.param("eventlet", marks=needs_epoll))
 PATCH_TIMES = (PATCH_FIRST, PATCH_AFTER_IMPORT, PATCH_AFTER_LOCKS)

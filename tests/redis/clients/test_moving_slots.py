@@ -11,7 +11,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster
-from tests.clients.test_cluster import SlotMove
+from tests.redis.clients.test_cluster import SlotMove
 from tests.support.actors import APIS, Actors
 from tests.support.clients import Client, eventually, raw
 from tests.support.timing_checks import timing_check

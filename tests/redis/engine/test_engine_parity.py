@@ -12,7 +12,7 @@ from redbolt._redis.engine import Engine, Votes
 from redbolt._redis.protocol.commands import ACQUIRE, EXISTS, EXTEND, IS_OWNER, RELEASE, TYPE, Command
 from redbolt._redis.protocol.quorum import FAULT, NO, YES
 from redbolt._redis.protocol.server_errors import ErrorCategory, classify_error
-from tests.engine.test_commands import Case, check_votes, redis_command_name
+from tests.redis.engine.test_commands import Case, check_votes, redis_command_name
 from tests.support.clients import SLACK, eventually
 from tests.support.programs import finish
 from tests.support.requests import (

@@ -22,7 +22,7 @@ def is_quick(source: str, name: str) -> bool:
 
 @pytest.mark.heavy
 def test_each_contract_rule_cites_existing_tests_including_a_quick_test() -> None:
-    sources = [path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py")]
+    sources = [path.read_text() for path in Path(__file__).parents[2].rglob("test_*.py")]
     known = {name: source for source in sources for name in re.findall(r"def (test_\w+)", source)}
     assert len(RULES) == 24
     for rule in RULES:

@@ -15,7 +15,7 @@ from redbolt._redis.engine import Engine
 from redbolt._redis.engine.contract import PROBE_TOKEN
 from redbolt._redis.protocol.commands import EXTEND, RELEASE
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_connections.helpers import is_delete
+from tests.redis.engine.loop_connections.helpers import is_delete
 from tests.support.clients import SLACK, eventually
 from tests.support.proxy import FaultProxy
 from tests.support.requests import (

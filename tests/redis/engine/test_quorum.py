@@ -13,7 +13,7 @@ from redbolt._redis.protocol import quorum as quorum_rules
 from redbolt._redis.protocol import server_errors
 from redbolt._redis.protocol.quorum import GRANTED, REFUSED, UNDECIDED, WAITING, drift_ns
 from redbolt._redis.protocol.server_errors import ERROR_TABLE, ErrorCategory
-from tests.engine.test_error_classification import ERROR_MEANINGS
+from tests.redis.engine.test_error_classification import ERROR_MEANINGS
 
 core: Any = importlib.import_module("redbolt._core")
 IMPLEMENTATIONS = {"python": quorum_rules, "core": core}

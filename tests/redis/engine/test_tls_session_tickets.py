@@ -15,7 +15,7 @@ from redbolt import admin
 from redbolt._cli.doctor import examine_nodes
 from redbolt._tools.admin.servers import servers
 from redbolt.local import LocalNode, LocalSentinels
-from tests.engine.test_tls import certificate, front  # noqa: F401
+from tests.redis.engine.test_tls import certificate, front  # noqa: F401
 from tests.support.clients import SLACK, client_list, eventually, raw
 from tests.support.tls import Certificate, TlsProxy
 

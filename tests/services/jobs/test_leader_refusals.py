@@ -19,12 +19,12 @@ import redbolt
 import redbolt._services.jobs.election
 import redbolt.zookeeper
 from redbolt._services.jobs.leader import LeaderBase
-from tests.jobs.test_step_down import TIMEOUT, call, election
+from tests.locks.zookeeper.conftest import zookeepers
+from tests.services.jobs.test_step_down import TIMEOUT, call, election
 from tests.support.clients import eventually, raw
 from tests.support.databases import mariadb, postgresql
 from tests.support.docs import ROOT, block_with
 from tests.support.event_loops import eventually_async
-from tests.zookeeper.conftest import zookeepers
 
 __all__ = ["election", "mariadb", "postgresql", "zookeepers"]
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 import redbolt.asyncio
 from tests.support.clients import eventually, raw
 
-PAGE = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs" / "permissions.md").read_text()
 [(COMMANDS, KEYS)] = re.findall(r"^\| \[`RateLimiter`\]\S+ \| (.*?) \| (.*?) \|$", PAGE, re.M)
 [EXAMPLE_PERMISSIONS] = re.findall("^ACL SETUSER limits on >secret (.*)", PAGE, re.M)
 

@@ -19,7 +19,7 @@ WORKERS = 3
 
 
 def load_example(name):
-    return SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[2] / "examples" / name)))
+    return SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[3] / "examples" / name)))
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from tests.stock.helpers import in_new_process
+from tests.services.stock.helpers import in_new_process
 
 
 @pytest.fixture

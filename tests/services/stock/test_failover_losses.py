@@ -7,7 +7,7 @@ import pytest
 import redbolt
 from redbolt import OutcomeUnknown, SetupError
 from redbolt.local import LocalNodes
-from tests.stock.helpers import assert_raises
+from tests.services.stock.helpers import assert_raises
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy

@@ -14,7 +14,7 @@ import valkey as valkey_py
 import redbolt
 from redbolt import OrderEnded, OrderMismatch, OutOfStock, OverLimit, SetupError
 from redbolt.local import isolated_locks
-from tests.stock.helpers import dump_keys
+from tests.services.stock.helpers import dump_keys
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.monitor import Monitor

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from redbolt import OrderEnded
-from tests.stock.helpers import HOLDS_KEY, STATES_KEY, assert_raises, expire, log_entries
+from tests.services.stock.helpers import HOLDS_KEY, STATES_KEY, assert_raises, expire, log_entries
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor

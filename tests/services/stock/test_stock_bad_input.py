@@ -5,7 +5,7 @@ from decimal import Decimal
 import pytest
 
 from redbolt import SetupError
-from tests.stock.helpers import assert_raises, dump_keys
+from tests.services.stock.helpers import assert_raises, dump_keys
 from tests.support.actors import each_api
 from tests.support.clients import raw
 

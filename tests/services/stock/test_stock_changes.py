@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from redbolt import LockTimeout, OrderEnded, OrderMismatch, OutOfStock, OverLimit
-from tests.stock.helpers import HOLDS_KEY, assert_raises, dump_keys, expire, log_entries
+from tests.services.stock.helpers import HOLDS_KEY, assert_raises, dump_keys, expire, log_entries
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 

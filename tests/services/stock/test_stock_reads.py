@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from redbolt import Count, Order
-from tests.stock.helpers import dump_keys, expire
+from tests.services.stock.helpers import dump_keys, expire
 from tests.support.actors import each_api
 from tests.support.clients import raw
 from tests.support.monitor import Monitor

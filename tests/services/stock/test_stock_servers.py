@@ -10,8 +10,9 @@ from redbolt._redis.engine.slot_engine import SlotEngine
 from redbolt._services.scripts import calls as script_calls
 from redbolt._services.stock.stock import Count
 from redbolt.local import LocalCluster
-from tests.clients.test_cluster import SlotMove
-from tests.stock.write_calls import (
+from tests.locks.redis.transaction.test_transaction_replicas import replica, servers  # noqa: F401
+from tests.redis.clients.test_cluster import SlotMove
+from tests.services.stock.write_calls import (
     LARGE_CART,
     WRITE_CALLS,
     contents_after,
@@ -24,7 +25,6 @@ from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.other_servers import kvrocks, twemproxy  # noqa: F401
 from tests.support.requests import InBackground
-from tests.transaction.test_transaction_replicas import replica, servers  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fast_path_calls")
 

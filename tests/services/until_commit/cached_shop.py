@@ -15,7 +15,7 @@ from redbolt.django import hold_until_commit
 URL, DATABASE = sys.argv[1:]
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": DATABASE}},
-    INSTALLED_APPS=["cacheops", "tests.until_commit"],
+    INSTALLED_APPS=["cacheops", "tests.services.until_commit"],
     CACHEOPS_REDIS=URL,
     CACHEOPS={"until_commit.*": {"ops": "all", "timeout": 600}},
 )

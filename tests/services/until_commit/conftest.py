@@ -15,7 +15,8 @@ def database(request):
 
 @pytest.fixture
 def shop(api, forced_engine, valkey, tmp_path):
-    from tests.until_commit.sessions import Shop, cancel_stuck_close_tasks  # Windows tests have no SQLAlchemy
+    # Windows tests have no SQLAlchemy.
+    from tests.services.until_commit.sessions import Shop, cancel_stuck_close_tasks
 
     shop = Shop(api, valkey, f"sqlite:///{tmp_path}/shop")
     with shop.runner:

@@ -24,8 +24,8 @@ import redbolt
 from redbolt._base import clock
 from redbolt._base.log import warn_once
 from redbolt.django import hold_until_commit
+from tests.services.until_commit.settings import django_database
 from tests.support.clients import eventually, raw
-from tests.until_commit.settings import django_database
 
 URL = os.environ["SHOP_LOCKS"]
 OFFSETS_NS = itertools.count(101 * 10**9, 101 * 10**9)  # increasing, since the clock must not go back

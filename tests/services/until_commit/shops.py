@@ -8,8 +8,8 @@ from contextlib import nullcontext
 
 import redbolt
 import redbolt.asyncio
+from tests.services.until_commit.settings import django_database, sqlalchemy_url
 from tests.support.clients import SLACK, eventually, raw
-from tests.until_commit.settings import django_database, sqlalchemy_url
 
 REDIS_URL, DATABASE = os.environ["SHOP_LOCKS"], os.environ["SHOP_DATABASE"]
 READ = "SELECT available FROM items"

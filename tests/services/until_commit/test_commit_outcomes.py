@@ -14,11 +14,11 @@ import redbolt
 from redbolt._services.until_commit import pools
 from redbolt._services.until_commit.commits import await_result
 from redbolt.sqlalchemy import hold_until_commit
+from tests.services.until_commit.sessions import Order, Shop, only_tasks
+from tests.services.until_commit.settings import sqlalchemy_url
 from tests.support.clients import eventually, raw
 from tests.support.databases import PgBouncer, PostgreSQL
 from tests.support.proxy import FaultProxy
-from tests.until_commit.sessions import Order, Shop, only_tasks
-from tests.until_commit.settings import sqlalchemy_url
 
 
 class SoftTimeLimitExceededError(Exception):

@@ -10,7 +10,7 @@ from tests.support import forked
 
 def check_cases(valkey, database_url):
     environment = {**os.environ, "SHOP_LOCKS": valkey.url, "SHOP_DATABASE": database_url}
-    command = [sys.executable, "-m", "unittest", "tests.until_commit.django_cases"]
+    command = [sys.executable, "-m", "unittest", "tests.services.until_commit.django_cases"]
     done = forked.run(
         command, preload=forked.DJANGO, env=environment, capture_output=True, text=True, timeout=120
     )
@@ -32,5 +32,5 @@ def test_lock_ends_with_the_transaction_on_a_server(valkey, database):
 @pytest.mark.slow
 @pytest.mark.gate
 def test_cacheops_still_invalidates_after_a_lost_lease(valkey, tmp_path):
-    command = [sys.executable, "-m", "tests.until_commit.cached_shop", valkey.url, tmp_path / "shop"]
+    command = [sys.executable, "-m", "tests.services.until_commit.cached_shop", valkey.url, tmp_path / "shop"]
     assert forked.check_output(command, preload=forked.DJANGO, text=True, timeout=120) == "20\n"

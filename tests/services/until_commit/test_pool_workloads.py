@@ -6,8 +6,8 @@ from itertools import product
 
 import pytest
 
+from tests.services.until_commit.pool_workload import CARTS, MEMBERS, POOLS, Scenario, Workload
 from tests.support.clients import SLACK
-from tests.until_commit.pool_workload import CARTS, MEMBERS, POOLS, Scenario, Workload
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("forced_engine")]
 

@@ -17,9 +17,9 @@ import redbolt
 import redbolt.asyncio.sqlalchemy
 from redbolt._services.until_commit import pools
 from redbolt._services.until_commit.connection_reservation import Reservation
+from tests.services.until_commit.sessions import Order
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
-from tests.until_commit.sessions import Order
 
 pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.until_commit.rush import Rush
+from tests.services.until_commit.rush import Rush
 
 pytestmark = pytest.mark.usefixtures("forced_engine")
 

@@ -13,7 +13,7 @@ from tests.support import forked
 from tests.support.clients import eventually, raw
 
 pytestmark = pytest.mark.slow
-SHOPS = "tests.until_commit.shops"
+SHOPS = "tests.services.until_commit.shops"
 
 
 @contextmanager

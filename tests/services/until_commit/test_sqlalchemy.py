@@ -21,9 +21,9 @@ import redbolt.asyncio.sqlalchemy
 import redbolt.sql
 from redbolt._services.until_commit.locks import TransactionLocks
 from redbolt.sqlalchemy import hold_until_commit
+from tests.services.until_commit.sessions import Order, only_tasks, only_threads
+from tests.services.until_commit.settings import sqlalchemy_url
 from tests.support.clients import eventually, raw, urls_of
-from tests.until_commit.sessions import Order, only_tasks, only_threads
-from tests.until_commit.settings import sqlalchemy_url
 
 LOCKS = {
     "Lock": lambda api, urls: api.Lock(urls[0], "item"),

@@ -1,5 +1,5 @@
 """Locks on a host name that has several addresses, or whose address changes. See
-`tests.engine.test_dns_resolution`.
+`tests.redis.engine.test_dns_resolution`.
 """
 
 from __future__ import annotations

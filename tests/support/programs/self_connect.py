@@ -1,5 +1,5 @@
 """A server is down, and its port is the only one that the system assigns to outgoing connections, so each
-connect connects to itself. See `tests.engine.test_self_connect`.
+connect connects to itself. See `tests.redis.engine.test_self_connect`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The first tokens of a process, made by two threads at once. See `tests.lock.plain.test_lock`."""
+"""A process's first tokens, made by two threads at once. See `tests.locks.redis.types.plain.test_lock`."""
 
 from __future__ import annotations
 

@@ -10,12 +10,12 @@ from urllib.parse import urlsplit
 import pytest
 
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
-from tests.failovers.servers import tls_options
 from tests.support import zookeeper
 from tests.support.clients import urls_of
 from tests.support.databases import mariadb, postgresql, program  # noqa: F401
 from tests.support.tls import Certificate, TlsProxy
 from tests.support.tls_databases import tls_mariadb, tls_postgresql  # noqa: F401
+from tests.system.failovers.servers import tls_options
 
 DOWN_AFTER = 60  # seconds; a busy machine must not start a failover
 LONGEST_SESSION_MS = 40_000  # ZooKeeper's default

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.conformance.lock_types import TYPES, LockType
-from tests.conformance.servers import DEPLOYMENTS, Deployment
 from tests.conftest import ENGINE_KINDS
+from tests.system.conformance.lock_types import TYPES, LockType
+from tests.system.conformance.servers import DEPLOYMENTS, Deployment
 
 CALLERS = ("threads", "tasks")
 MEMORY = "flat memory"

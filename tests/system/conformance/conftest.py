@@ -9,11 +9,11 @@ import redis
 import redis.asyncio
 
 from redbolt._locks.holders import periodic_checks
-from tests.conformance.scenario import Scenario
+from tests.locks.zookeeper.conftest import zookeepers  # noqa: F401
 from tests.support.databases import mariadb, postgresql  # noqa: F401
 from tests.support.other_servers import kvrocks, sentinel_failover, twemproxy  # noqa: F401
 from tests.support.proxy import FaultProxy
-from tests.zookeeper.conftest import zookeepers  # noqa: F401
+from tests.system.conformance.scenario import Scenario
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ from contextlib import ExitStack, contextmanager
 from functools import cached_property
 
 import redbolt
-from tests.conformance.entry_styles import DECORATOR, ENTRY_STYLES
-from tests.conformance.lock_types import BY_NAME
 from tests.support.actors import Actor
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import SLACK
 from tests.support.owners import TaskOwner, ThreadOwner
+from tests.system.conformance.entry_styles import DECORATOR, ENTRY_STYLES
+from tests.system.conformance.lock_types import BY_NAME
 
 TIMEOUT = 10 * SLACK
 

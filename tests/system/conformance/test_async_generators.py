@@ -1,11 +1,11 @@
 """An asynchronous generator keeps its lock although each of its steps runs in a new task."""
 
 from redbolt import LockLost
-from tests.conformance.cases import block_rule
-from tests.conformance.entry_styles import GUARDED_STREAM, STREAMS
-from tests.conformance.scenario import TIMEOUT
-from tests.conformance.test_features import assert_remaining_time, lose_all_locks, members, use_fences
 from tests.support.clients import eventually
+from tests.system.conformance.cases import block_rule
+from tests.system.conformance.entry_styles import GUARDED_STREAM, STREAMS
+from tests.system.conformance.scenario import TIMEOUT
+from tests.system.conformance.test_features import assert_remaining_time, lose_all_locks, members, use_fences
 
 TASKS = ["tasks"]
 

@@ -18,9 +18,9 @@ import uvloop
 from redbolt import LockNotOwned
 from redbolt._locks.holders.blocks import release_block
 from redbolt._locks.redis.operations import unconfirmed
-from tests.conformance.cases import block_rule
-from tests.conformance.scenario import TIMEOUT
 from tests.support.clients import eventually
+from tests.system.conformance.cases import block_rule
+from tests.system.conformance.scenario import TIMEOUT
 
 NO_ERROR = (None, None, None)
 

@@ -4,10 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.conformance.cases import rule
-from tests.conformance.entry_styles import WITH_STATEMENT
-from tests.conformance.scenario import TIMEOUT
 from tests.support.client_limit import client_limit
+from tests.system.conformance.cases import rule
+from tests.system.conformance.entry_styles import WITH_STATEMENT
+from tests.system.conformance.scenario import TIMEOUT
 
 
 @rule("quorum")  # only directly reachable Redis servers have this capability

@@ -13,11 +13,11 @@ import redbolt
 from redbolt._tools.local.clients import send_command
 from redbolt._tools.local.cluster import cluster_info
 from redbolt.local import LocalCluster
-from tests.conformance import test_conformance as rules
-from tests.conformance.lock_types import TYPES
-from tests.conformance.scenario import Scenario
-from tests.conformance.servers import REDIS, RedisServers
 from tests.support.clients import eventually, raw
+from tests.system.conformance import test_conformance as rules
+from tests.system.conformance.lock_types import TYPES
+from tests.system.conformance.scenario import Scenario
+from tests.system.conformance.servers import REDIS, RedisServers
 
 pytestmark = pytest.mark.slow
 TIMEOUT = 30

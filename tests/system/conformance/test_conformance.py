@@ -9,11 +9,11 @@ from redis.exceptions import LockNotOwnedError
 
 from redbolt import LockLost
 from redbolt._locks.holders import periodic_checks
-from tests.conformance.cases import block_rule, rule
-from tests.conformance.entry_styles import EXIT_STACK
-from tests.conformance.scenario import Hold, wait_for_entry
 from tests.support.clients import eventually
 from tests.support.leases import wait_for_replies
+from tests.system.conformance.cases import block_rule, rule
+from tests.system.conformance.entry_styles import EXIT_STACK
+from tests.system.conformance.scenario import Hold, wait_for_entry
 
 SHORT_WAIT = 0.05  # seconds allowed for a waiter to queue, or to enter wrongly; a stall cannot fail a test
 

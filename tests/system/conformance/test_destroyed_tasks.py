@@ -6,8 +6,8 @@ import weakref
 
 import pytest
 
-from tests.conformance.cases import block_rule
 from tests.support.clients import eventually
+from tests.system.conformance.cases import block_rule
 
 pytestmark = pytest.mark.usefixtures("manual_gc")
 

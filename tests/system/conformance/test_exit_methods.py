@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from redbolt._locks.holders.with_statements import WatchedExit
-from tests.conformance.cases import block_rule
-from tests.conformance.test_block_exits import NO_ERROR, context_manager, has_no_client
+from tests.system.conformance.cases import block_rule
+from tests.system.conformance.test_block_exits import NO_ERROR, context_manager, has_no_client
 
 
 @pytest.fixture(autouse=True)

@@ -9,12 +9,12 @@ from redis.exceptions import LockNotOwnedError
 
 import redbolt
 from redbolt import LockLost, LockNotOwned, NodesUnavailable
-from tests.conformance.cases import rule
-from tests.conformance.entry_styles import GUARDS
-from tests.conformance.scenario import TIMEOUT, wait_for_entry
-from tests.conformance.servers import wake_sql_renewal
-from tests.conformance.test_conformance import SHORT_WAIT, is_loss, snapshot_held_by_other_client
 from tests.support.clients import SLACK, eventually
+from tests.system.conformance.cases import rule
+from tests.system.conformance.entry_styles import GUARDS
+from tests.system.conformance.scenario import TIMEOUT, wait_for_entry
+from tests.system.conformance.servers import wake_sql_renewal
+from tests.system.conformance.test_conformance import SHORT_WAIT, is_loss, snapshot_held_by_other_client
 
 
 def members(lock):

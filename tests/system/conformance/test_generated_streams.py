@@ -14,11 +14,11 @@ import pytest
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders import periodic_checks
-from tests.conformance.cases import block_rule
-from tests.conformance.lock_types import transaction
-from tests.conformance.scenario import TIMEOUT
-from tests.conformance.servers import wake_sql_renewal
-from tests.conformance.test_features import members
+from tests.system.conformance.cases import block_rule
+from tests.system.conformance.lock_types import transaction
+from tests.system.conformance.scenario import TIMEOUT
+from tests.system.conformance.servers import wake_sql_renewal
+from tests.system.conformance.test_features import members
 
 PROGRAMS = 100 if os.environ.get("REDBOLT_EVERY_VARIANT") else 10
 SEED = os.environ.get("STREAM_SEED", "0")

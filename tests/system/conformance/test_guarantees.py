@@ -19,7 +19,7 @@ from tests.support.lock_uses import enter_and_exit
 from tests.support.proxy import FaultProxy
 from tests.support.timing_checks import timing_check
 
-TESTS = Path(__file__).parents[1]
+TESTS = Path(__file__).parents[2]
 CHECKED_BY = tomllib.loads(Path(__file__).with_name("guarantees.toml").read_text())
 
 

@@ -9,11 +9,11 @@ import pytest
 
 import redbolt.asyncio
 from redbolt import Node, NodesUnavailable, ReleaseUnconfirmed
-from tests.simulation.commands import Commands
-from tests.simulation.overtaking import CALLERS_PER_TURN, simulate_overtaking
-from tests.simulation.scenario import Simulation
-from tests.simulation.turns import Turns
-from tests.simulation.world import Server
+from tests.system.simulation.commands import Commands
+from tests.system.simulation.overtaking import CALLERS_PER_TURN, simulate_overtaking
+from tests.system.simulation.scenario import Simulation
+from tests.system.simulation.turns import Turns
+from tests.system.simulation.world import Server
 
 NODE_TIMEOUT = 0.4
 TOLERANCE = 0.005  # for round trips and event loop iterations

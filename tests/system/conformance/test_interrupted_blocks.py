@@ -8,9 +8,9 @@ import anyio
 import pytest
 
 import redbolt
-from tests.conformance.cases import block_rule
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually
+from tests.system.conformance.cases import block_rule
 
 
 def manager_of(scenario, lock):

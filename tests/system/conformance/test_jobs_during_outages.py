@@ -8,10 +8,10 @@ import pytest
 
 import redbolt
 import redbolt.zookeeper
-from tests.conformance.cases import rule
-from tests.conformance.scenario import TIMEOUT
-from tests.conformance.servers import ZooKeeperServers
 from tests.support.clients import eventually
+from tests.system.conformance.cases import rule
+from tests.system.conformance.scenario import TIMEOUT
+from tests.system.conformance.servers import ZooKeeperServers
 
 GRACE = 0.2  # seconds to wait, so that a call that wrongly gives up has time to do so
 

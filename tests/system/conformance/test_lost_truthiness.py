@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 from redbolt import LockLost
-from tests.conformance.cases import rule
+from tests.system.conformance.cases import rule
 
 
 @rule(applies_to=lambda lock_type: "Multi" not in lock_type.class_name, features={"max_hold"})

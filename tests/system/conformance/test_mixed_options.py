@@ -1,4 +1,4 @@
-"""Rules for lock objects of one name that have different options. `tests/holder_model` generates more."""
+"""Rules for lock objects of one name that have different options. `tests/locks/holder_model` has more."""
 
 from contextlib import suppress
 from functools import partial
@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from redbolt import LockLost
-from tests.conformance.cases import rule
-from tests.conformance.test_features import lose_all_locks
 from tests.support.clients import eventually
+from tests.system.conformance.cases import rule
+from tests.system.conformance.test_features import lose_all_locks
 
 
 def lock_with(scenario, **options):

@@ -6,9 +6,9 @@ import pytest
 
 from redbolt import LockLost, NodesUnavailable
 from redbolt._locks.sql.database import Database
-from tests.conformance.cases import rule
-from tests.conformance.scenario import TIMEOUT
 from tests.support.clients import eventually
+from tests.system.conformance.cases import rule
+from tests.system.conformance.scenario import TIMEOUT
 
 
 def has_owned(lock_type):

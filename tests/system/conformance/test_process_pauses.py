@@ -14,12 +14,12 @@ from itertools import count
 
 import pytest
 
-from tests.conformance.cases import variants_on
-from tests.conformance.entry_styles import WITH_STATEMENT
-from tests.conformance.lock_types import BY_NAME, TYPES
-from tests.conformance.scenario import Hold, Scenario
-from tests.conformance.servers import DEPLOYMENTS
 from tests.support.clients import eventually
+from tests.system.conformance.cases import variants_on
+from tests.system.conformance.entry_styles import WITH_STATEMENT
+from tests.system.conformance.lock_types import BY_NAME, TYPES
+from tests.system.conformance.scenario import Hold, Scenario
+from tests.system.conformance.servers import DEPLOYMENTS
 
 pytestmark = [
     pytest.mark.slow,

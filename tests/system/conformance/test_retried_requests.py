@@ -17,13 +17,13 @@ from redbolt import NodesUnavailable, OutcomeUnknown
 from redbolt._locks.redis.waiting.server_queue import keys_of_queue
 from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster
-from tests.conformance.cases import CALLERS, rule
-from tests.conformance.entry_styles import WITH_STATEMENT
-from tests.conformance.scenario import TIMEOUT, Scenario, wait_for_entry
-from tests.conformance.servers import RedisServers
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import eventually, raw
 from tests.support.refusing_proxy import NOSCRIPT, READONLY, UNKNOWN_COMMAND, RefusingProxy
+from tests.system.conformance.cases import CALLERS, rule
+from tests.system.conformance.entry_styles import WITH_STATEMENT
+from tests.system.conformance.scenario import TIMEOUT, Scenario, wait_for_entry
+from tests.system.conformance.servers import RedisServers
 
 pytestmark = pytest.mark.usefixtures("forced_engine")
 

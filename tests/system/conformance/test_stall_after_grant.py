@@ -13,9 +13,9 @@ import pytest
 from redbolt import LockLost
 from redbolt._locks.redis.operations import acquire
 from redbolt._locks.sessions.backend import PendingAcquire
-from tests.conformance.cases import rule
-from tests.conformance.entry_styles import WITH_STATEMENT, async_statement
-from tests.conformance.scenario import TIMEOUT, wait_for_entry
+from tests.system.conformance.cases import rule
+from tests.system.conformance.entry_styles import WITH_STATEMENT, async_statement
+from tests.system.conformance.scenario import TIMEOUT, wait_for_entry
 
 BEYOND_A_LEASE = 31  # seconds
 SHORT_WAIT = 0.05

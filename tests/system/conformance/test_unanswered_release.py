@@ -4,11 +4,11 @@ import redis
 import redis.asyncio
 
 from redbolt import ReleaseUnconfirmed
-from tests.conformance.cases import rule
-from tests.conformance.entry_styles import WITH_STATEMENT
-from tests.conformance.scenario import TIMEOUT
-from tests.conformance.test_conformance import is_loss, snapshot_held_by_other_client
 from tests.support.clients import eventually
+from tests.system.conformance.cases import rule
+from tests.system.conformance.entry_styles import WITH_STATEMENT
+from tests.system.conformance.scenario import TIMEOUT
+from tests.system.conformance.test_conformance import is_loss, snapshot_held_by_other_client
 
 
 @rule("direct", lambda lock_type: lock_type.leased and lock_type.confirms_release)

@@ -8,8 +8,8 @@ from concurrent.futures import wait
 import pytest
 
 import redbolt
-from tests.conformance.cases import rule
-from tests.conformance.scenario import TIMEOUT
+from tests.system.conformance.cases import rule
+from tests.system.conformance.scenario import TIMEOUT
 
 GRACE = 0.7  # seconds within which a non-waiting call returns, even on a quorum
 YEARLY = {"cron": "0 2 1 1 *"}

@@ -9,12 +9,12 @@ import textwrap
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, as_completed
 
-from tests.failovers.losses import plans as loss_plans
-from tests.failovers.losses import runs as loss_runs
-from tests.failovers.losses.plans import LossPlan
-from tests.failovers.plans import Plan, draw
-from tests.failovers.runs import PASSED, Outcome, play
 from tests.support import old_release
+from tests.system.failovers.losses import plans as loss_plans
+from tests.system.failovers.losses import runs as loss_runs
+from tests.system.failovers.losses.plans import LossPlan
+from tests.system.failovers.plans import Plan, draw
+from tests.system.failovers.runs import PASSED, Outcome, play
 
 LOG_LINES = 60
 TLS_COST = 3

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import redis
 
 from redbolt.local import LocalNode
-from tests.failovers.background import Background
-from tests.failovers.cluster import Cluster
-from tests.failovers.sentinels import SentinelGroup
-from tests.failovers.servers import PREFIX, ask
+from tests.system.failovers.background import Background
+from tests.system.failovers.cluster import Cluster
+from tests.system.failovers.sentinels import SentinelGroup
+from tests.system.failovers.servers import PREFIX, ask
 
 GRACE = 1.5  # seconds from an agreement until the guarantee applies
 GRACE_AFTER_REBUILD = 6.0

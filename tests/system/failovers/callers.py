@@ -21,12 +21,12 @@ from typing import Any
 
 import redis
 
-from tests.failovers.agreements import Agreement, Observer
-from tests.failovers.crowds import CROWDED
-from tests.failovers.plans import RETRY_SUFFIX, Plan, Worker
-from tests.failovers.servers import PREFIX, ask, client_port
-from tests.recovery.process import ENVIRONMENT
 from tests.support import old_release
+from tests.system.failovers.agreements import Agreement, Observer
+from tests.system.failovers.crowds import CROWDED
+from tests.system.failovers.plans import RETRY_SUFFIX, Plan, Worker
+from tests.system.failovers.servers import PREFIX, ask, client_port
+from tests.system.recovery.process import ENVIRONMENT
 
 LEASE = 3.0  # seconds, for the renewed and the contended lock
 WAIT = 8.0  # the waiters' blocking_timeout
@@ -233,7 +233,7 @@ def running_workers(
         environment["SSL_CERT_FILE"] = settings["authority"]
     with log.open("ab") as output:
         parent = subprocess.Popen(
-            [sys.executable, "-m", "tests.failovers.worker", json.dumps(setup)],
+            [sys.executable, "-m", "tests.system.failovers.worker", json.dumps(setup)],
             cwd=old_release.ROOT,
             env=environment,
             pass_fds=[caller.far_end.fileno() for caller in callers],

@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from redbolt.local import LocalCluster, LocalNode
-from tests.failovers import servers
-from tests.failovers.plans import Plan
-from tests.failovers.servers import DOWN_AFTER, PREFIX, STEP_TIMEOUT, ask, client_port, has_caught_up
 from tests.support.clients import eventually
 from tests.support.tls import Certificate
+from tests.system.failovers import servers
+from tests.system.failovers.plans import Plan
+from tests.system.failovers.servers import DOWN_AFTER, PREFIX, STEP_TIMEOUT, ask, client_port, has_caught_up
 
 
 class Cluster:

@@ -9,9 +9,9 @@ from contextlib import suppress
 
 import redis
 
-from tests.failovers.agreements import Observer
-from tests.failovers.background import Background
-from tests.failovers.servers import PREFIX, STEP_TIMEOUT, ask
+from tests.system.failovers.agreements import Observer
+from tests.system.failovers.background import Background
+from tests.system.failovers.servers import PREFIX, STEP_TIMEOUT, ask
 
 CROWDED = f"{PREFIX}crowded"
 RUSH = 0.4  # seconds in which the workers lose each race

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tests.failovers.callers import Call
-from tests.failovers.plans import TIMEOUTS, Plan, Worker
-from tests.failovers.verdicts import MAX_STALL, NODE_TIMEOUT, Stalled, has_failed
+from tests.system.failovers.callers import Call
+from tests.system.failovers.plans import TIMEOUTS, Plan, Worker
+from tests.system.failovers.verdicts import MAX_STALL, NODE_TIMEOUT, Stalled, has_failed
 
 INSTALLED_TIMEOUT = 60  # seconds, for a client without a timeout
 

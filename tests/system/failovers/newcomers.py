@@ -8,9 +8,9 @@ from contextlib import suppress
 import redis
 
 from redbolt.local import LocalNode
-from tests.failovers.callers import Caller
-from tests.failovers.sentinels import SentinelGroup
-from tests.failovers.servers import ask, client_port
+from tests.system.failovers.callers import Caller
+from tests.system.failovers.sentinels import SentinelGroup
+from tests.system.failovers.servers import ask, client_port
 
 
 def first_locks(group: SentinelGroup, newcomers: Sequence[Caller]) -> list[int | str]:

@@ -11,21 +11,21 @@ from pathlib import Path
 
 import redis
 
-from tests.failovers import newcomers, verdicts
-from tests.failovers.agreements import Agreement, Observer
-from tests.failovers.callers import LEASE, Call, Caller, running_workers
-from tests.failovers.cluster import Cluster
-from tests.failovers.crowds import Crowd
-from tests.failovers.limits import Hang, Limits, reply_timeout
-from tests.failovers.losses.plans import LossPlan
-from tests.failovers.plans import Plan
-from tests.failovers.sentinels import SentinelGroup
-from tests.failovers.servers import STEP_TIMEOUT, ask
 from tests.support import old_release
 from tests.support.clients import eventually
 from tests.support.machine_stalls import StallMonitor, ThreadTimestamp
 from tests.support.timing_checks import TimingFailure
 from tests.support.tls import Certificate
+from tests.system.failovers import newcomers, verdicts
+from tests.system.failovers.agreements import Agreement, Observer
+from tests.system.failovers.callers import LEASE, Call, Caller, running_workers
+from tests.system.failovers.cluster import Cluster
+from tests.system.failovers.crowds import Crowd
+from tests.system.failovers.limits import Hang, Limits, reply_timeout
+from tests.system.failovers.losses.plans import LossPlan
+from tests.system.failovers.plans import Plan
+from tests.system.failovers.sentinels import SentinelGroup
+from tests.system.failovers.servers import STEP_TIMEOUT, ask
 
 ATTEMPTS = 3
 AFTERMATH = 2  # seconds for which a resumed primary's late replies can still disturb the workers

@@ -9,12 +9,12 @@ from contextlib import ExitStack, contextmanager
 import redis
 
 from redbolt.local import LocalNode, LocalNodes
-from tests.failovers import servers
-from tests.failovers.plans import Plan
-from tests.failovers.relays import Relays
-from tests.failovers.servers import DOWN_AFTER, STEP_TIMEOUT, ask, client_port, has_caught_up
 from tests.support.clients import eventually
 from tests.support.tls import Certificate
+from tests.system.failovers import servers
+from tests.system.failovers.plans import Plan
+from tests.system.failovers.relays import Relays
+from tests.system.failovers.servers import DOWN_AFTER, STEP_TIMEOUT, ask, client_port, has_caught_up
 
 SERVICE = "main"
 _REQUIRED = "resetchannels -@all +sentinel|masters +subscribe +ping &+switch-master"

@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import Any
 
 from redbolt.local import LocalNode
-from tests.failovers.plans import TIMEOUTS, Plan
 from tests.support.clients import raw
 from tests.support.tls import Certificate
+from tests.system.failovers.plans import TIMEOUTS, Plan
 
 PREFIX = "lock:{shop}:"  # the hash tag puts all locks on one primary of a cluster
 USER, PASSWORD = "shop", "secret"
 DOWN_AFTER = 1.5  # seconds after which a silent primary counts as down
 STEP_TIMEOUT = 25  # seconds for an election, or for replicas to catch up
 
-_PERMISSIONS_PAGE = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
+_PERMISSIONS_PAGE = (Path(__file__).parents[3] / "docs" / "permissions.md").read_text()
 
 
 def ask(node: LocalNode, *command: str | int) -> Any:

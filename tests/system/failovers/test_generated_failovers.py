@@ -6,11 +6,11 @@ from itertools import product
 
 import pytest
 
-from tests.failovers import newcomers, runs, verdicts
-from tests.failovers.agreements import GRACE, Agreement
-from tests.failovers.callers import Call
-from tests.failovers.plans import DISAGREEMENTS, LONG_ABSENCE, TIMEOUTS, Worker, draw
 from tests.support.old_release import ROOT
+from tests.system.failovers import newcomers, runs, verdicts
+from tests.system.failovers.agreements import GRACE, Agreement
+from tests.system.failovers.callers import Call
+from tests.system.failovers.plans import DISAGREEMENTS, LONG_ABSENCE, TIMEOUTS, Worker, draw
 
 SEEDS = 2, 10, 14, 16, 22
 
@@ -20,7 +20,7 @@ SEEDS = 2, 10, 14, 16, 22
 @pytest.mark.slow
 def test_workers_follow_generated_failovers():
     # Beside other tests, the workers of more seeds would take too long to start.
-    command = [sys.executable, "-m", "tests.failovers", "--at-once=2", *map(str, SEEDS)]
+    command = [sys.executable, "-m", "tests.system.failovers", "--at-once=2", *map(str, SEEDS)]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     assert run.stdout.endswith(f"{len(SEEDS)} passed\n")

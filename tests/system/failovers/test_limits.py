@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.failovers.agreements import GRACE, Agreement
-from tests.failovers.callers import Call
-from tests.failovers.limits import Hang, Limits, reply_timeout
-from tests.failovers.plans import Worker, draw
+from tests.system.failovers.agreements import GRACE, Agreement
+from tests.system.failovers.callers import Call
+from tests.system.failovers.limits import Hang, Limits, reply_timeout
+from tests.system.failovers.plans import Worker, draw
 
 AGREEMENT = Agreement(None, failovers=1, is_obscured=False, grace=GRACE, since=10, until=40)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tests.failovers.callers import LEASE, Call
-from tests.failovers.plans import Worker
+from tests.system.failovers.callers import LEASE, Call
+from tests.system.failovers.plans import Worker
 
 NODE_TIMEOUT = 1.0
 MAX_STALL = 0.25  # seconds; a longer stall of the machine can make a request time out

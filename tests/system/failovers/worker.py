@@ -1,6 +1,6 @@
 """The program that uses the locks. It forks one process for each worker, and does what `callers.py` asks.
 
-    python -m tests.failovers.worker JSON
+    python -m tests.system.failovers.worker JSON
 
 Each caller has a socket, with requests and replies as lines of JSON. A worker ends when its sockets close.
 """
@@ -31,9 +31,9 @@ import redis.asyncio
 
 import redbolt.asyncio
 import redbolt.compat
-from tests.failovers.plans import RETRY_SUFFIX, TIMEOUTS, Worker
-from tests.recovery.calls import maybe_await, run_sync, wait_options
 from tests.support.machine_stalls import ThreadTimestamp
+from tests.system.failovers.plans import RETRY_SUFFIX, TIMEOUTS, Worker
+from tests.system.recovery.calls import maybe_await, run_sync, wait_options
 
 SETUP = json.loads(sys.argv[1])
 IS_CLUSTER = SETUP["deployment"] == "cluster"

@@ -7,9 +7,9 @@ import pytest
 from redbolt._base.clock import now_ns, sleep_until
 from redbolt._tools.local.clients import send_command
 from redbolt.local import LocalCluster, LocalSentinels
-from tests.late_writes.targets import Servers
 from tests.support.clients import eventually, raw
 from tests.support.stalling_proxy import StallingProxy
+from tests.system.late_writes.targets import Servers
 
 
 @pytest.fixture(scope="module")

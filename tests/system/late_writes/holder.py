@@ -12,11 +12,11 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 import redbolt
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from tests.late_writes.targets import Servers, make_lock
 from tests.support.actors import Actors
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.signals import Interrupted, interrupt
 from tests.support.stalling_proxy import StallingProxy
+from tests.system.late_writes.targets import Servers, make_lock
 
 # These are far apart, so that no check depends on the machine's speed.
 SHORT = 600

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import product
 from typing import NamedTuple
 
-from tests.late_writes.holder import LONG, MEDIUM, SHORT, Holder
-from tests.late_writes.targets import REENTRANT, Target
+from tests.system.late_writes.holder import LONG, MEDIUM, SHORT, Holder
+from tests.system.late_writes.targets import REENTRANT, Target
 
 # ---- The late writes. Each asks for a TTL of about `SHORT`. ----
 

@@ -5,8 +5,8 @@ Only Redis 5 and 6 can do so. ``make test-redis-6`` runs these tests on such a s
 
 import pytest
 
-from tests.late_writes.holder import MEDIUM, SHORT, behind_proxies, holding
 from tests.support.clients import raw
+from tests.system.late_writes.holder import MEDIUM, SHORT, behind_proxies, holding
 
 SETTING = "lua-replicate-commands"
 

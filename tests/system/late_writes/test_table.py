@@ -5,9 +5,9 @@ from itertools import count
 
 import pytest
 
-from tests.late_writes.holder import LONG, MEDIUM, SHORT, behind_proxies, holding
-from tests.late_writes.table import SHORTENING, cells, renewal
-from tests.late_writes.targets import MovingSlot
+from tests.system.late_writes.holder import LONG, MEDIUM, SHORT, behind_proxies, holding
+from tests.system.late_writes.table import SHORTENING, cells, renewal
+from tests.system.late_writes.targets import MovingSlot
 
 ON_ONE_SERVER = ("Lock", "ReentrantLock", "FairLock", "FencedLock", "read", "write", "Semaphore")
 ON_A_QUORUM = ("RedLock", "ReentrantRedLock")

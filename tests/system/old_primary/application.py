@@ -11,11 +11,11 @@ import redis
 import redbolt
 import redbolt.asyncio
 import redbolt.compat
-from tests.old_primary.deployments import TAG
 from tests.support.actors import Actor
 from tests.support.async_in_thread import LoopThread
 from tests.support.clients import SLACK, raw
 from tests.support.owners import TaskOwner, ThreadOwner
+from tests.system.old_primary.deployments import TAG
 
 LOCKS = ("Lock", "ReentrantLock")
 KINDS = (*LOCKS, "install", "Stock", "transaction")

@@ -5,11 +5,11 @@ from contextlib import ExitStack
 import pytest
 
 import redbolt
-from tests.old_primary.application import Application
-from tests.old_primary.scene import Scene
-from tests.old_primary.states import STATES
 from tests.support.clients import eventually, watchdog_thread_ids
 from tests.support.tls import Certificate
+from tests.system.old_primary.application import Application
+from tests.system.old_primary.scene import Scene
+from tests.system.old_primary.states import STATES
 
 
 def stop_engines(clock):

@@ -11,12 +11,12 @@ import redis.asyncio
 from redis.crc import key_slot
 
 import redbolt
-from tests.old_primary.relay import Relay
 from tests.support.clients import eventually
 from tests.support.middlebox import Middlebox
 from tests.support.resp import command
 from tests.support.scripted_sentinels import ScriptedSentinel
 from tests.support.tls import TlsProxy
+from tests.system.old_primary.relay import Relay
 
 TAG = "{shop}"
 """The prefix of all keys on the primary that is replaced."""

@@ -2,11 +2,11 @@
 
 from concurrent.futures import wait
 
-from tests.old_primary.application import PATIENCE
-from tests.old_primary.deployments import TAG
-from tests.old_primary.states import EARLIER, RENEWAL_INTERVAL
 from tests.support.clients import eventually
 from tests.support.timing_checks import timing_check
+from tests.system.old_primary.application import PATIENCE
+from tests.system.old_primary.deployments import TAG
+from tests.system.old_primary.states import EARLIER, RENEWAL_INTERVAL
 
 
 class Scene:

@@ -11,13 +11,13 @@ from redbolt._base.clock import NEVER
 from redbolt._locks.redis.waiting.crowds import Crowd
 from redbolt._redis.engine.contract import HEALTH_CHECK_IDLE_NS, PROBE_TOKEN
 from redbolt.compat.redis_py._queue_entry import _keys_of_turns
-from tests.old_primary.application import KINDS, LOCKS, PATIENCE, TIMEOUTS
-from tests.old_primary.deployments import TAG
 from tests.support.clients import eventually
 from tests.support.crowds import Contenders
 from tests.support.queue_front import QueueFront
 from tests.support.scripted_sentinels import GET_ADDRESS
 from tests.support.timing_checks import timing_check
+from tests.system.old_primary.application import KINDS, LOCKS, PATIENCE, TIMEOUTS
+from tests.system.old_primary.deployments import TAG
 
 EARLIER = f"{TAG}earlier"
 """The name that the call before the failover asks for."""

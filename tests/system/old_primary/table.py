@@ -4,9 +4,9 @@ from itertools import product
 
 import pytest
 
-from tests.old_primary.states import STATES
 from tests.support.actors import APIS
 from tests.support.processes import needs_full_backlog, needs_proc
+from tests.system.old_primary.states import STATES
 
 
 def _exists(state, api, kind, timeout):

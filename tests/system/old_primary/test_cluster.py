@@ -1,7 +1,7 @@
 """A cluster replaces a primary that hangs, with a connection in each state."""
 
-from tests.old_primary.deployments import Cluster
-from tests.old_primary.table import each_cell
+from tests.system.old_primary.deployments import Cluster
+from tests.system.old_primary.table import each_cell
 
 IN_CI = {
     ("handshake", "tasks", "Lock", "long"),

@@ -1,7 +1,7 @@
 """A cluster replaces a primary that hangs, and the process finds out through a timeout."""
 
-from tests.old_primary.deployments import ClusterAfterTimeout
-from tests.old_primary.table import each_cell
+from tests.system.old_primary.deployments import ClusterAfterTimeout
+from tests.system.old_primary.table import each_cell
 
 IN_CI = {
     ("handshake", "tasks", "transaction", "long"),

@@ -1,7 +1,7 @@
 """A sentinel replaces a primary that hangs, with a connection in each state."""
 
-from tests.old_primary.deployments import Sentinel
-from tests.old_primary.table import each_cell
+from tests.system.old_primary.deployments import Sentinel
+from tests.system.old_primary.table import each_cell
 
 IN_CI = {
     ("lookup", "threads", "Lock", "long"),

@@ -15,7 +15,7 @@ import pytest
 
 import redbolt
 from redbolt._base.log import warn_once
-from tests.options.entry_points import (
+from tests.system.options.entry_points import (
     MODULES,
     CallResult,
     find_entry_points,

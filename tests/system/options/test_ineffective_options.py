@@ -13,7 +13,7 @@ import redbolt
 import redbolt.sql
 from redbolt._base.log import warn_once
 from redbolt.local import isolated_locks
-from tests.options.entry_points import CallResult
+from tests.system.options.entry_points import CallResult
 
 URL = "redis://127.0.0.1:1"  # no test here sends anything
 

@@ -6,8 +6,8 @@ import redis
 
 import redbolt
 import redbolt.compat.redis_py
-from tests.preloaded.section import Section
-from tests.preloaded.table import TIMEOUT
+from tests.system.preloaded.section import Section
+from tests.system.preloaded.table import TIMEOUT
 
 
 def create_app(url):

@@ -16,9 +16,9 @@ import redbolt.admin
 import redbolt.compat.redis_py
 import redbolt.sql
 import redbolt.zookeeper
-from tests.preloaded.section import CALLERS
 from tests.support.clients import SLACK
 from tests.support.programs.concurrent_callers import redis_client
+from tests.system.preloaded.section import CALLERS
 
 ONE_REDIS = ("server", "sentinel", "cluster")
 QUORUM = ("quorum",)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.preloaded.section import CALLERS
-from tests.preloaded.table import TIMEOUT
+from tests.system.preloaded.section import CALLERS
+from tests.system.preloaded.table import TIMEOUT
 
 
 @contextmanager
@@ -24,8 +24,8 @@ def gunicorn(url, folder):
     config.write_text("control_socket_disable = True\n")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = [sys.executable, "-m", "gunicorn", "--preload", "-k", "gevent", f"--config={config}"]
-        command += [f"--bind=fd://{listener.fileno()}", f"tests.preloaded.shop:create_app({url!r})"]
-        root = Path(__file__).parents[2]
+        command += [f"--bind=fd://{listener.fileno()}", f"tests.system.preloaded.shop:create_app({url!r})"]
+        root = Path(__file__).parents[3]
         with subprocess.Popen(
             command, cwd=root, pass_fds=[listener.fileno()], start_new_session=True
         ) as server:

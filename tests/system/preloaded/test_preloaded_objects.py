@@ -21,10 +21,10 @@ import pytest
 
 import redbolt
 from tests.conftest import ENGINE_KINDS
-from tests.preloaded.table import BACKENDS, REDIS, ROWS, SQL, TIMEOUT, ZOOKEEPER
 from tests.support import forked
 from tests.support.processes import needs_epoll
 from tests.support.programs import expect, finish, send_line
+from tests.system.preloaded.table import BACKENDS, REDIS, ROWS, SQL, TIMEOUT, ZOOKEEPER
 
 LIBRARIES = ("gevent", "eventlet")
 
@@ -32,7 +32,7 @@ LIBRARIES = ("gevent", "eventlet")
 PATCHED = ("os", "select", "selectors", "socket", "ssl", "subprocess", "thread", "threading", "time")
 IMPORTS = {
     "gevent": ("gevent.monkey", *(f"gevent.{name}" for name in PATCHED)),
-    "eventlet": ("tests.preloaded.quiet_eventlet", *(f"eventlet.green.{name}" for name in PATCHED)),
+    "eventlet": ("tests.system.preloaded.quiet_eventlet", *(f"eventlet.green.{name}" for name in PATCHED)),
 }
 
 # CI runs these cases, and the nightly tests run all others.
@@ -141,8 +141,8 @@ def worker(imports, engine, **arguments):
     with ours, theirs:
         call = json.dumps(["serve", {**arguments, "channel": theirs.fileno()}])
         with forked.Popen(
-            [sys.executable, "-m", "tests.preloaded.worker", call],
-            preload=("tests.preloaded.table", *imports),
+            [sys.executable, "-m", "tests.system.preloaded.worker", call],
+            preload=("tests.system.preloaded.table", *imports),
             pass_fds=[theirs.fileno()],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

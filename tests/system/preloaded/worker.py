@@ -13,11 +13,11 @@ import warnings
 
 import redis._parsers.hiredis
 
-from tests.preloaded.section import CALLERS, Section
-from tests.preloaded.table import ROWS, TIMEOUT, WARM_UP
 from tests.support.programs import main
 from tests.support.programs.concurrent_callers import HEARTBEAT_ADVICE
 from tests.support.programs.greenlets import PATCHES
+from tests.system.preloaded.section import CALLERS, Section
+from tests.system.preloaded.table import ROWS, TIMEOUT, WARM_UP
 
 
 def continue_in_child(channel):

@@ -6,12 +6,12 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
-from tests.recovery.calls import CALLS, CONTENDER_CALLS
-from tests.recovery.deployments import DEPLOYMENTS, Database
-from tests.recovery.faults import FAULTS
-from tests.recovery.moments import MOMENTS
-from tests.recovery.process import Process
 from tests.support.timing_checks import TimingFailure
+from tests.system.recovery.calls import CALLS, CONTENDER_CALLS
+from tests.system.recovery.deployments import DEPLOYMENTS, Database
+from tests.system.recovery.faults import FAULTS
+from tests.system.recovery.moments import MOMENTS
+from tests.system.recovery.process import Process
 
 FREE_WITHIN = 3  # seconds until a released lock is free
 FREE_AFTER_HUNG_PRIMARY = 4.5  # a release that is retried at a cluster's hung primary waits 3 s there

@@ -11,9 +11,9 @@ import itertools
 import re
 from typing import NamedTuple
 
-from tests.recovery.calls import CALLS, Once
-from tests.recovery.faults import DATABASES, FAULTS, ROUTED, IdleClose, SlowNameServer
-from tests.recovery.moments import MOMENTS
+from tests.system.recovery.calls import CALLS, Once
+from tests.system.recovery.faults import DATABASES, FAULTS, ROUTED, IdleClose, SlowNameServer
+from tests.system.recovery.moments import MOMENTS
 
 ACQUIRES = ("nonblocking", "blocking")
 AFTERWARDS = ("busy", "idle")

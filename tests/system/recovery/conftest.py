@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
-from tests.recovery import cases
-from tests.recovery.case_run import CaseRun
+from tests.system.recovery import cases
+from tests.system.recovery.case_run import CaseRun
 
 
 def pytest_addoption(parser):

@@ -12,10 +12,10 @@ from contextlib import ExitStack, closing, suppress
 import redis
 
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
-from tests.recovery.host_name import NAME, HostName
-from tests.recovery.route import Route
 from tests.support import databases
 from tests.support.clients import eventually, raw
+from tests.system.recovery.host_name import NAME, HostName
+from tests.system.recovery.route import Route
 
 OLD_ADDRESS, NEW_ADDRESS = "127.0.0.2", "127.0.0.3"
 DOWN_AFTER = 2  # seconds until a silent primary is replaced; less would let a busy machine cause failovers

@@ -1,7 +1,7 @@
 """Faults and harmless events. To add one, subclass `Fault` or `HarmlessEvent`, and name it in `FAULTS`."""
 
-from tests.recovery.deployments import NEW_ADDRESS, OLD_ADDRESS, wait_for_replica
 from tests.support.clients import eventually
+from tests.system.recovery.deployments import NEW_ADDRESS, OLD_ADDRESS, wait_for_replica
 
 REDIS = ("redis", "quorum")
 DATABASES = ("postgresql", "mariadb")

@@ -7,10 +7,10 @@ complete.
 
 import time
 
-from tests.recovery.calls import LEASE
 from tests.support.clients import eventually
 from tests.support.queue_front import QueueFront
 from tests.support.timing_checks import TimingFailure
+from tests.system.recovery.calls import LEASE
 
 NAME = "{shop}:order"
 RENEWAL_INTERVAL = LEASE / 3

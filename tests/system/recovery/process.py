@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.support import forked
 from tests.support.timing_checks import TimingFailure
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 REPORT_TIMEOUT = 90  # seconds; longer than any deadline of a call
 ENVIRONMENT = {
     "EVENTLET_NO_GREENDNS": "yes",  # eventlet's resolver would query DNS for the test's host name
@@ -75,7 +75,7 @@ class Process:
         command = [
             python,
             "-m",
-            "tests.recovery.program",
+            "tests.system.recovery.program",
             str(child_end.fileno()),
             *arguments,
         ]

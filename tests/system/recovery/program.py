@@ -1,7 +1,7 @@
 """The program that both the subject and the watcher run. It makes the calls that the test requests, and
 reports their events.
 
-    python -m tests.recovery.program DESCRIPTOR CONCURRENCY CALL URL...
+    python -m tests.system.recovery.program DESCRIPTOR CONCURRENCY CALL URL...
 
 Commands and reports are JSON lines on the socket DESCRIPTOR. When that is closed, the program ends normally.
 """
@@ -26,14 +26,14 @@ import threading
 import time
 
 import redbolt
-from tests.recovery.calls import CONTENDER_CALLS, maybe_await, run_sync
+from tests.system.recovery.calls import CONTENDER_CALLS, maybe_await, run_sync
 
 POLL_INTERVAL = 0.05  # seconds
 
 
 class Caller:
-    """Runs one command, and acts as the call's critical section. `tests.recovery.process.Use` explains the
-    command's fields.
+    """Runs one command, and acts as the call's critical section. `tests.system.recovery.process.Use` explains
+    the command's fields.
     """
 
     def __init__(self, program, command):

@@ -5,10 +5,10 @@ import math
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tests.recovery.calls import SOCKET_TIMEOUT, Installed, Once
-from tests.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
-from tests.recovery.faults import SilentClusterFailover
 from tests.support.timing_checks import TimingFailure
+from tests.system.recovery.calls import SOCKET_TIMEOUT, Installed, Once
+from tests.system.recovery.case_run import FREE_WITHIN, SPARE_WITHIN, CaseRun
+from tests.system.recovery.faults import SilentClusterFailover
 
 NEEDED_CONNECTIONS = 3  # for calls, for renewals, and for the notifications of waiters
 MAX_WAITER_SLEEP = 2  # seconds that a waiter may keep sleeping while the lock is free

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.recovery.rules import check_rules
 from tests.support.clients import SLACK
+from tests.system.recovery.rules import check_rules
 
 SLACK_SECONDS = 0.5 * SLACK
 PARALLEL_CASES = 12

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.recovery.case_run import CaseRun
-from tests.recovery.cases import Case
-from tests.recovery.process import Use
-from tests.recovery.rules import new_calls_succeed
+from tests.system.recovery.case_run import CaseRun
+from tests.system.recovery.cases import Case
+from tests.system.recovery.process import Use
+from tests.system.recovery.rules import new_calls_succeed
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.recovery.cases import SAMPLE
-from tests.recovery.rules import check_rules
 from tests.support.clients import SLACK
+from tests.system.recovery.cases import SAMPLE
+from tests.system.recovery.rules import check_rules
 
 SLACK_SECONDS = 3 * SLACK
 PARALLEL_CASES = 4

@@ -11,10 +11,10 @@ import redbolt
 import redbolt.asyncio
 from redbolt._redis.pure.connection import Connection
 from redbolt.local import LocalCluster
-from tests.replicas.calls import LEASE
 from tests.support.client_limit import client_limit
 from tests.support.clients import eventually, raw
 from tests.support.replicas import replication_info
+from tests.system.replicas.calls import LEASE
 
 
 def test_rejected_attempts_are_undone_while_another_task_needs_a_wait(primary, replica, forced_engine):

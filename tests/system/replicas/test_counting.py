@@ -6,9 +6,9 @@ import pytest
 
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from tests.replicas.calls import LEASE
 from tests.support.clients import eventually
 from tests.support.replicas import is_count
+from tests.system.replicas.calls import LEASE
 
 
 @pytest.fixture

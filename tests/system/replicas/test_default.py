@@ -11,8 +11,8 @@ import redis.asyncio
 import redbolt
 from redbolt._base.clock import now_ns
 from redbolt.compat import install, redis_py
-from tests.replicas.calls import LEASE, as_callback, module_of, write_in_transaction
 from tests.support.clients import eventually, raw
+from tests.system.replicas.calls import LEASE, as_callback, module_of, write_in_transaction
 
 CART = {"apple": 1}
 LOCK_TYPES = ("Lock", "ReentrantLock", "FencedLock", "FairLock", "Semaphore", "read", "write")

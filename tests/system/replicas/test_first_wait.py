@@ -7,8 +7,8 @@ import pytest
 
 import redbolt
 import redbolt.asyncio
-from tests.replicas.calls import LEASE
 from tests.support.clients import raw
+from tests.system.replicas.calls import LEASE
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])

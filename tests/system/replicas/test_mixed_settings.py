@@ -7,7 +7,7 @@ import pytest
 
 import redbolt
 from redbolt._locks.redis.base.attributes import remade
-from tests.replicas.calls import LEASE, module_of, write_in_transaction
+from tests.system.replicas.calls import LEASE, module_of, write_in_transaction
 
 pytestmark = pytest.mark.heavy
 

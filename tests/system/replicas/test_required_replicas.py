@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from tests.replicas.calls import LEASE, as_callback
+from tests.system.replicas.calls import LEASE, as_callback
 
 pytestmark = pytest.mark.heavy
 

@@ -6,9 +6,9 @@ from uuid import uuid4
 import pytest
 
 import redbolt
-from tests.replicas.calls import LOCK_KINDS, SingleAttempt
 from tests.support.clients import eventually, raw
 from tests.support.scripted_sentinels import ScriptedSentinel
+from tests.system.replicas.calls import LOCK_KINDS, SingleAttempt
 
 
 class Sentinels(list):

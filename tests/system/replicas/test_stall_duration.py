@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from tests.replicas.calls import LEASE
+from tests.system.replicas.calls import LEASE
 
 
 @pytest.fixture

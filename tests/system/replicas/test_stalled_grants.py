@@ -3,8 +3,8 @@
 import pytest
 
 import redbolt
-from tests.replicas.calls import LEASE, LOCK_KINDS, SingleAttempt
 from tests.support.clients import eventually
+from tests.system.replicas.calls import LEASE, LOCK_KINDS, SingleAttempt
 
 each_kind = pytest.mark.parametrize("kind", LOCK_KINDS)
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 import pytest
 
 import redbolt
-from tests.replicas.calls import LEASE, module_of, write_in_transaction
+from tests.system.replicas.calls import LEASE, module_of, write_in_transaction
 
 pytestmark = pytest.mark.heavy
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import redbolt
 import redbolt.compat
 from redbolt.compat import redis_py
+from tests.locks.redis.waiting.crowd_costs.callers import HOLD
 from tests.support.clients import eventually
-from tests.waiting.crowd_costs.callers import HOLD
 
 from .worker import LEASE, Worker, new_name
 

@@ -1,6 +1,6 @@
 """A program that repeats operations, each in new processes, so that none inherits another's state.
 
-    python -m tests.round_trips.byte_senders SUBJECT API ENGINE
+    python -m tests.system.round_trips.byte_senders SUBJECT API ENGINE
 
 It reads a line of JSON: the operation's name, the URLs of the meters, and those of the servers behind them.
 The processes repeat the operation until the next line, and at least `REPEATS` times each. When they have

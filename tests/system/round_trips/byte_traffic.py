@@ -16,7 +16,7 @@ from tests.support.clients import eventually, raw
 from .byte_meter import ByteMeter
 from .byte_operations import OPERATIONS, PATIENCE, QUORUM_LOCKS
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 QUEUE_RUNS = 100  # a crowd goes on until it has run the queue's script this often
 QUEUE_IN_CROWDS = {
     *("Lock", "FencedLock", "ReentrantLock", "write-lock", "Semaphore", "MultiLock", "PlainSemaphore"),
@@ -54,7 +54,7 @@ def measuring(nodes, subject, api, engine_kind):
             eventually(lambda: not any(meter.open_connections for meter in meters), PATIENCE)
         return Traffic(meters, int(operations), seconds)
 
-    command = [sys.executable, "-m", "tests.round_trips.byte_senders", subject, api, engine_kind]
+    command = [sys.executable, "-m", "tests.system.round_trips.byte_senders", subject, api, engine_kind]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with forked.Popen(command, cwd=ROOT, start_new_session=True, **pipes) as program:
         try:

@@ -11,6 +11,6 @@ DOCUMENTED_ROUND_TRIPS = {
 
 FIRST_LOCK_ROW = "the first `with` of a process or a forked child, on Redis with a password"
 
-# These rows are counted in tests/sql and tests/zookeeper.
+# These rows are counted in tests/locks/sql and tests/locks/zookeeper.
 SQL_ROW = "`with` on a lock on PostgreSQL or MySQL"
 ZOOKEEPER_ROW = "`with` on a lock on ZooKeeper"

@@ -18,7 +18,7 @@ from .table import DOCUMENTED_ROUND_TRIPS, FIRST_LOCK_ROW
 def test_first_lock_with_a_password_takes_the_documented_round_trips(engine_kind, api, role):
     with CountedServers() as servers:
         url, *_ = servers.start("redis")
-        command = [sys.executable, "-m", "tests.round_trips.first_lock", url, engine_kind, api, role]
+        command = [sys.executable, "-m", "tests.system.round_trips.first_lock", url, engine_kind, api, role]
         with forked.Popen(command, cwd=ROOT, stdin=PIPE, stdout=PIPE, text=True) as program:
             pid = int(program.stdout.readline())
             with servers.network.counting(pid) as count:

@@ -4,8 +4,8 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNodes
-from tests.safety_options.options import wait_for_replica
 from tests.support.clients import raw
+from tests.system.safety_options.options import wait_for_replica
 
 
 @pytest.fixture(scope="module")

@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 import redbolt
-from tests.safety_options.options import LEASE, NAME, PATIENCE, require
-from tests.safety_options.path import ALL, KINDS, OF_A_QUORUM, row, rows
-from tests.safety_options.scene import FOREVER
 from tests.support.clients import eventually, raw
 from tests.support.queue_front import QueueFront
+from tests.system.safety_options.options import LEASE, NAME, PATIENCE, require
+from tests.system.safety_options.path import ALL, KINDS, OF_A_QUORUM, row, rows
+from tests.system.safety_options.scene import FOREVER
 
 
 def first_attempt(scene, kind, copy=lambda lock: lock):

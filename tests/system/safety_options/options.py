@@ -6,9 +6,9 @@ from contextlib import ExitStack
 from typing import ClassVar, NamedTuple
 
 import redbolt
-from tests.safety_options.servers import Time, count_in_info, seconds_kept
 from tests.support.clients import Client, eventually, raw, urls_of
 from tests.support.proxy import FaultProxy
+from tests.system.safety_options.servers import Time, count_in_info, seconds_kept
 
 NAME = "job"
 LEASE = 30

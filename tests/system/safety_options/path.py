@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from tests.safety_options.options import OPTIONS
+from tests.system.safety_options.options import OPTIONS
 
 ALL = frozenset(OPTIONS)
 OF_A_HOLDER = ALL - {"restart_grace", "late"}

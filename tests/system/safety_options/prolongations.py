@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import redbolt
-from tests.safety_options.options import LEASE
-from tests.safety_options.path import OF_A_HOLDER, OF_A_QUORUM, REENTRANT, row, rows
+from tests.system.safety_options.options import LEASE
+from tests.system.safety_options.path import OF_A_HOLDER, OF_A_QUORUM, REENTRANT, row, rows
 
 EXTENDED = ("Lock", "ReentrantLock", "read", "write", "Semaphore")
 NEED_RENEWAL = {"max_hold", "on_lost"}

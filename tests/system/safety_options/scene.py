@@ -8,9 +8,9 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 
 import redbolt
 import redbolt.asyncio
-from tests.safety_options.options import LEASE, NAME, PATIENCE, Claim, Ignored, Option
 from tests.support.actors import Actors
 from tests.support.clients import eventually, raw
+from tests.system.safety_options.options import LEASE, NAME, PATIENCE, Claim, Ignored, Option
 
 FOREVER = 600
 """A timeout that ends only when the clock is moved."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.safety_options import grants, prolongations, wrappers
-from tests.safety_options.exceptions import LIMITS, REJECTED, WARNED, find
-from tests.safety_options.options import OPTIONS
-from tests.safety_options.path import Path
 from tests.support.actors import APIS
+from tests.system.safety_options import grants, prolongations, wrappers
+from tests.system.safety_options.exceptions import LIMITS, REJECTED, WARNED, find
+from tests.system.safety_options.options import OPTIONS
+from tests.system.safety_options.path import Path
 
 PATHS = [*grants.PATHS, *prolongations.PATHS, *wrappers.PATHS]
 

@@ -4,10 +4,10 @@ import inspect
 from fnmatch import fnmatchcase
 
 import redbolt
-from tests.safety_options.exceptions import LIMITS, REJECTED, WARNED
-from tests.safety_options.scene import ON_A_QUORUM
-from tests.safety_options.table import CELLS, PATHS
 from tests.support.docs import ROOT
+from tests.system.safety_options.exceptions import LIMITS, REJECTED, WARNED
+from tests.system.safety_options.scene import ON_A_QUORUM
+from tests.system.safety_options.table import CELLS, PATHS
 
 
 def test_manual_names_each_limit():

@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pytest
 
-from tests.safety_options.exceptions import LIMITS, REJECTED, WARNED, find
-from tests.safety_options.options import OPTIONS, Ignored
-from tests.safety_options.scene import Scene
-from tests.safety_options.servers import Time
-from tests.safety_options.table import COVERED, cells_in
 from tests.support.actors import Actors
+from tests.system.safety_options.exceptions import LIMITS, REJECTED, WARNED, find
+from tests.system.safety_options.options import OPTIONS, Ignored
+from tests.system.safety_options.scene import Scene
+from tests.system.safety_options.servers import Time
+from tests.system.safety_options.table import COVERED, cells_in
 
 pytestmark = [pytest.mark.every_combination, pytest.mark.heavy, pytest.mark.usefixtures("forced_engine")]
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 import redbolt
-from tests.safety_options.options import LEASE, NAME, PATIENCE
-from tests.safety_options.path import ALL, OF_A_HOLDER, row, rows
 from tests.support.clients import eventually
+from tests.system.safety_options.options import LEASE, NAME, PATIENCE
+from tests.system.safety_options.path import ALL, OF_A_HOLDER, row, rows
 
 DECORATOR_ARGUMENTS = {"locked": (NAME,), "once": (NAME, "1h"), "idempotent": (NAME,)}
 

@@ -2,7 +2,7 @@
 `late_writes`, `transactions`, `hot_lock`, `turns`, `overtaking`, `blocked_loop`, `recovery` and `restores`
 each describe a scenario and its invariants.
 
-    python -m tests.simulation --seeds 1500 --events 2000
+    python -m tests.system.simulation --seeds 1500 --events 2000
 
 Everything above the sockets is the real code: the pure engine, its watchdog, and the locks of
 `redbolt.asyncio` with their operations. Below them are a simulated network, servers and an event loop that

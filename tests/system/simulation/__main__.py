@@ -1,7 +1,7 @@
 """Run many seeds, and report the first ones that fail.
 
-python -m tests.simulation --seeds 1500 --events 2000
-python -m tests.simulation --first 1234 --seeds 1 --mutant drift
+python -m tests.system.simulation --seeds 1500 --events 2000
+python -m tests.system.simulation --first 1234 --seeds 1 --mutant drift
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from functools import partial
 from multiprocessing import get_context
 from typing import Any, NamedTuple
 
-from tests.simulation.mutual_exclusion import simulate_unconfirmed
+from tests.system.simulation.mutual_exclusion import simulate_unconfirmed
 
 from . import (
     MUTANTS,
@@ -119,7 +119,7 @@ def run_seed(seed: int, events: int, mutant: str | None) -> Result:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.system.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=1500, help="how many; default 1500")
     parser.add_argument("--first", type=int, default=0, help="the first of them; default 0")
     parser.add_argument("--events", type=int, default=2000, help="of each; default 2000")

@@ -1,8 +1,8 @@
 """Scenario: processes wait for one lock in the server-side queue, in most runs with default leases.
 
-The sales, invariants and faults are those of `tests.simulation.transactions`. In addition, notifications are
-late or lost, processes freeze, the queue is evicted, and a client without a queue takes the lock. In every
-other run the waiters use pipelined acquires, as threads do.
+The sales, invariants and faults are those of `tests.system.simulation.transactions`. In addition,
+notifications are late or lost, processes freeze, the queue is evicted, and a client without a queue takes the
+lock. In every other run the waiters use pipelined acquires, as threads do.
 
 -   While the lease of a block is valid, the key has its token, and does not expire before the lease does.
 -   No block begins on a reservation.

@@ -337,7 +337,8 @@ class MutualExclusion(Simulation):
             except LockError as error:
                 raise Violation(f"nothing fails any more, and a release does: {error}") from error
         await asyncio.sleep(2 * NODE_TIMEOUT)
-        # A delete on a lost connection is repeated after a second, as `tests.simulation.recovery` checks.
+        # A delete on a lost connection is repeated after a second, as `tests.system.simulation.recovery`
+        # checks.
         undetected = {sock.port for sock in world.sockets.values() if sock.is_lost}
         stored = {
             (port, server.get(NAME)) for port, server in world.servers.items() if port not in undetected

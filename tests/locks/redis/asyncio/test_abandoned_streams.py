@@ -8,7 +8,7 @@ import pytest
 import redbolt.asyncio
 from redbolt import LockLost
 from redbolt._locks.holders import periodic_checks
-from tests.asyncio.test_generator_holders import in_loop, until
+from tests.locks.redis.asyncio.test_generator_holders import in_loop, until
 from tests.support.clients import raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")

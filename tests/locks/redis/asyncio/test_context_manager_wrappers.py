@@ -9,8 +9,8 @@ import pytest
 
 import redbolt.asyncio
 from redbolt._locks.holders import generators, periodic_checks
-from tests.asyncio.test_generator_holders import in_loop, until
-from tests.asyncio.test_generator_reentry import with_acquire, with_exit_stack
+from tests.locks.redis.asyncio.test_generator_holders import in_loop, until
+from tests.locks.redis.asyncio.test_generator_reentry import with_acquire, with_exit_stack
 from tests.support.clients import raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")

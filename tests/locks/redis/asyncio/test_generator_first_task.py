@@ -6,8 +6,8 @@ from contextlib import suppress
 import pytest
 
 import redbolt.asyncio
-from tests.asyncio.test_generator_holders import in_loop, until
-from tests.asyncio.test_generator_reentry import BLOCKS
+from tests.locks.redis.asyncio.test_generator_holders import in_loop, until
+from tests.locks.redis.asyncio.test_generator_reentry import BLOCKS
 from tests.support.clients import raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 import redbolt.asyncio
-from tests.asyncio.test_generator_holders import in_loop, step
+from tests.locks.redis.asyncio.test_generator_holders import in_loop, step
 from tests.support.clients import raw
 
 pytestmark = pytest.mark.usefixtures("forced_engine")

@@ -10,7 +10,7 @@ import redbolt
 import redbolt.asyncio
 from redbolt._locks.redis.operations import unconfirmed
 from redbolt._redis.pure.maintenance import Maintenance
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.actors import actors_on_valkey
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program

@@ -7,7 +7,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockNotOwned
-from tests.lock.test_concurrent_extensions import NAME, TIMEOUT, shared_lock, wait_for_ttl_above
+from tests.locks.redis.types.test_concurrent_extensions import NAME, TIMEOUT, shared_lock, wait_for_ttl_above
 from tests.support.clients import eventually, raw
 from tests.support.proxy import FaultProxy
 

@@ -18,7 +18,7 @@ import pytest
 import redbolt
 from redbolt.local import LocalNode
 from redbolt.monitoring import Event, observe
-from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import Instruction, Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 from tests.support.transactions import GuardedData, wait_until_lock_free

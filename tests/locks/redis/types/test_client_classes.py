@@ -12,8 +12,8 @@ import valkey.asyncio
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNode
-from tests.clients.test_client_keys import prefix_commands
 from tests.compat.redis_py_async.helpers import async_test
+from tests.redis.clients.test_client_keys import prefix_commands
 from tests.support.clients import raw
 
 VALKEY_ERRORS = valkey.exceptions

@@ -10,7 +10,7 @@ import redis
 import redbolt
 from redbolt import LockNotOwned, NodesUnavailable
 from redbolt.compat import redis_py
-from tests.lock.test_interrupts import Interrupt
+from tests.locks.redis.types.test_interrupts import Interrupt
 from tests.support.clients import SLACK, eventually, raw
 
 TIMEOUT = 10 * SLACK

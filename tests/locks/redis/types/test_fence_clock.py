@@ -9,7 +9,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._base.log import warn_once
-from tests.lock.redisson_types.test_permissions import COMMANDS, has_command
+from tests.locks.redis.types.redisson_types.test_permissions import COMMANDS, has_command
 from tests.support import old_release
 from tests.support.clients import raw
 

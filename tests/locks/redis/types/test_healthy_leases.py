@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from tests.late_writes.holder import NODE_TIMEOUT, PATIENCE, SHORT, behind_proxies, holding
-from tests.lock.test_token_not_found import demoted
+from tests.locks.redis.types.test_token_not_found import demoted
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
 from tests.support.stalling_proxy import StallingProxy, error_command
+from tests.system.late_writes.holder import NODE_TIMEOUT, PATIENCE, SHORT, behind_proxies, holding
 
 CAP_WARNING = "is valid for only"
 

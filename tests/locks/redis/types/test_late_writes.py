@@ -11,8 +11,16 @@ import redbolt.asyncio
 from redbolt._locks.redis.operations import ttl_write
 from redbolt._redis.engine.drivers import Request, run
 from redbolt.local import LocalNodes
-from tests.late_writes.holder import LONG, MEDIUM, PATIENCE, PROXY_ERROR, SHORT, behind_proxies, holding
 from tests.support.clients import SLACK, eventually, raw
+from tests.system.late_writes.holder import (
+    LONG,
+    MEDIUM,
+    PATIENCE,
+    PROXY_ERROR,
+    SHORT,
+    behind_proxies,
+    holding,
+)
 
 NAME = "name"
 CAP_WARNING = "is valid for only"

@@ -31,7 +31,7 @@ from redbolt._redis.protocol.commands import (
     RELEASE,
     RENEW,
 )
-from tests.lock.test_interrupts import Interrupt, interrupt_points
+from tests.locks.redis.types.test_interrupts import Interrupt, interrupt_points
 from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.deployments import (

@@ -10,7 +10,7 @@ import redbolt
 from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 from tests.support.clients import raw
 
-PAGE = (Path(__file__).parents[2] / "docs" / "permissions.md").read_text()
+PAGE = (Path(__file__).parents[4] / "docs" / "permissions.md").read_text()
 CURRENT_LINES = re.findall("^ACL SETUSER (?:shop|payments|limits) on .*", PAGE, re.M)
 LINES_OF_0_12_1 = [
     (

@@ -10,13 +10,13 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNodes
-from tests.late_writes.holder import NODE_TIMEOUT, PATIENCE, holding
-from tests.late_writes.targets import Servers
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.faults import paused
 from tests.support.resp import command
 from tests.support.stalling_proxy import SCRIPTS, StallingProxy
+from tests.system.late_writes.holder import NODE_TIMEOUT, PATIENCE, holding
+from tests.system.late_writes.targets import Servers
 
 pytestmark = each_api
 

@@ -8,11 +8,11 @@ import pytest
 import redbolt
 from redbolt._redis.protocol.commands import EXTEND
 from redbolt.local import LocalNodes
-from tests.late_writes.conftest import prompt_slot_renewals, proxied_cluster  # noqa: F401
-from tests.late_writes.holder import LONG, MEDIUM, PATIENCE, SHORT, behind_proxies, holding
-from tests.late_writes.targets import MovingSlot
 from tests.support.clients import eventually, raw
 from tests.support.stalling_proxy import SCRIPTS, StallingProxy, error_command
+from tests.system.late_writes.conftest import prompt_slot_renewals, proxied_cluster  # noqa: F401
+from tests.system.late_writes.holder import LONG, MEDIUM, PATIENCE, SHORT, behind_proxies, holding
+from tests.system.late_writes.targets import MovingSlot
 
 USER = "shop:secret@"
 PERMISSIONS = ("-@scripting", "-eval", "-pexpire")

@@ -15,7 +15,7 @@ from redbolt._locks.redis.operations import extend as extending
 from redbolt._redis.engine.drivers import Request
 from redbolt.compat import redis_py
 from redbolt.compat.redis_py import _sender as compat_sender
-from tests.lock.test_concurrent_extensions import (
+from tests.locks.redis.types.test_concurrent_extensions import (
     NAME,
     TIMEOUT,
     no_writer_remains,  # noqa: F401

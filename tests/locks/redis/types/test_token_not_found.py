@@ -8,8 +8,8 @@ import pytest
 
 import redbolt
 from redbolt._redis.protocol import commands
-from tests.late_writes.targets import make_lock
 from tests.support.clients import SLACK, raw
+from tests.system.late_writes.targets import make_lock
 
 NAME = "{name}"
 each_lock_type = pytest.mark.parametrize("lock_type", ["Lock", "ReentrantLock", "read", "write", "Semaphore"])

@@ -8,10 +8,10 @@ import pytest
 import redbolt
 from redbolt._base.clock import NEVER
 from redbolt._locks.holders.deadlocks import DeadlockCheck
+from tests.locks.redis.waiting.test_long_waits import LEASE, LOCKS, module_of
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.databases import postgresql  # noqa: F401
-from tests.waiting.test_long_waits import LEASE, LOCKS, module_of
 
 pytestmark = [each_api, pytest.mark.usefixtures("forced_engine")]
 

@@ -4,7 +4,7 @@ import pytest
 
 import redbolt
 from redbolt._redis.engine.listener import dispatcher_for
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 
 

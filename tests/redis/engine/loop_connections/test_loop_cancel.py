@@ -11,7 +11,7 @@ from redbolt._redis.protocol.commands import (
     RELEASE,
 )
 from redbolt._redis.protocol.quorum import GRANTED, UNDECIDED
-from tests.engine.loop_connections.helpers import OOM
+from tests.redis.engine.loop_connections.helpers import OOM
 from tests.support.clients import eventually, raw, urls_of
 from tests.support.event_loops import (
     LoopClient,

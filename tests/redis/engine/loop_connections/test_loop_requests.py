@@ -32,7 +32,7 @@ from redbolt._redis.protocol.commands import (
 )
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, NO, OPEN, REFUSED, UNDECIDED, YES
 from redbolt.local import LocalNode
-from tests.engine.loop_connections.helpers import (
+from tests.redis.engine.loop_connections.helpers import (
     CHANNEL,
     OOM,
     OWNER,

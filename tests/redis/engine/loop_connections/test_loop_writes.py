@@ -22,7 +22,7 @@ from redbolt._redis.protocol.commands import (
 )
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
 from redbolt.local import LocalNode, LocalNodes
-from tests.engine.loop_connections.helpers import (
+from tests.redis.engine.loop_connections.helpers import (
     OOM,
     is_delete,
     nodes_with_set_replies,

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from redbolt._redis.protocol.commands import DELETE_RECEIPT, EXISTS, RELEASE
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, UNDECIDED
-from tests.engine.loop_faults.helpers import LONG_TIMEOUT
+from tests.redis.engine.loop_faults.helpers import LONG_TIMEOUT
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.event_loops import (
     LoopClient,

@@ -18,7 +18,7 @@ from redbolt._redis.engine import engine_for
 from redbolt._redis.engine.contract import MAX_REPLY
 from redbolt._redis.protocol.commands import EXISTS, IS_OWNER, RELEASE
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
+from tests.redis.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
 from tests.support.clients import SLACK, raw
 from tests.support.event_loops import (
     LoopClient,

@@ -13,7 +13,7 @@ import pytest
 
 from redbolt._redis.protocol.commands import EXISTS, EXTEND, RELEASE
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, REFUSED, UNDECIDED, YES
-from tests.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
+from tests.redis.engine.loop_faults.helpers import LONG_TIMEOUT, LoopHeartbeat
 from tests.support.clients import SLACK, raw, urls_of
 from tests.support.event_loops import (
     LoopClient,

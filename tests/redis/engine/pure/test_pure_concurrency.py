@@ -17,7 +17,7 @@ from redbolt._redis.pure import Engine, node_state
 from redbolt._redis.pure.maintenance import Maintenance
 from redbolt._redis.pure.request import undo_for
 from redbolt._redis.pure.resp import PREPARED
-from tests.engine.pure.helpers import engine_of
+from tests.redis.engine.pure.helpers import engine_of
 from tests.support.clients import eventually, fd_count
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes
 from tests.support.resp import OK

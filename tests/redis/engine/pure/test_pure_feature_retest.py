@@ -3,7 +3,7 @@
 import redbolt
 from redbolt._redis.protocol.commands import EXTEND, RELEASE
 from redbolt._redis.pure.resp import PREPARED
-from tests.engine.pure.helpers import engine_of, now
+from tests.redis.engine.pure.helpers import engine_of, now
 
 
 def test_retest_forgets_the_native_release_but_not_the_native_extension(valkey, clock):

@@ -21,7 +21,7 @@ from redbolt._redis.engine.thread_tracker import ThreadTracker
 from redbolt._redis.protocol.commands import ACQUIRE, EXISTS, RELEASE
 from redbolt._redis.protocol.quorum import GRANTED, YES
 from redbolt._redis.pure.request import key_id_of
-from tests.engine.pure.helpers import engine_of, now
+from tests.redis.engine.pure.helpers import engine_of, now
 from tests.support.clients import SLACK, Client, eventually, raw
 from tests.support.requests import KEY, TOKEN, InBackground, attempt, by_command, node_votes, send_request
 from tests.support.resp import NIL as NIL_REPLY

@@ -16,7 +16,7 @@ from redbolt._redis.pure import node_state, resolve
 from redbolt._redis.pure.connection import READY
 from redbolt._redis.pure.resp import PREPARED
 from redbolt._redis.pure.watchdog import WATCHDOG
-from tests.engine.pure.helpers import engine_of
+from tests.redis.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.ports import free_port
 from tests.support.processes import needs_full_backlog

@@ -2,7 +2,7 @@
 
 from redbolt._redis.protocol.commands import SET_TTL
 from redbolt._redis.protocol.quorum import GRANTED
-from tests.engine.pure.helpers import engine_of
+from tests.redis.engine.pure.helpers import engine_of
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import TOKEN, InBackground, attempt, send_request, warmed_up
 

@@ -10,7 +10,7 @@ from redbolt._redis.protocol.commands import ACQUIRE, RELEASE
 from redbolt._redis.protocol.quorum import FAULT, GRANTED, YES
 from redbolt._redis.pure.request import Request, undo_for
 from redbolt._redis.pure.resp import PREPARED
-from tests.engine.pure.helpers import engine_of, now
+from tests.redis.engine.pure.helpers import engine_of, now
 from tests.support.clients import raw
 from tests.support.requests import (
     KEY,

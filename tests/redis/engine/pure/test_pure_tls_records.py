@@ -4,7 +4,7 @@ import pytest
 
 import redbolt
 from redbolt._redis.pure.node_state import NodeState
-from tests.engine.pure.helpers import engine_of
+from tests.redis.engine.pure.helpers import engine_of
 from tests.support.clients import eventually
 from tests.support.proxy import FaultProxy
 from tests.support.tls import Certificate, TlsProxy

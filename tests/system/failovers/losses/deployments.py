@@ -8,9 +8,9 @@ from contextlib import ExitStack
 import redis
 
 from redbolt.local import LocalCluster, LocalNode, LocalSentinels
-from tests.failovers.losses.plans import LossPlan
-from tests.failovers.servers import DOWN_AFTER, PREFIX, STEP_TIMEOUT, ask, has_caught_up
 from tests.support.clients import eventually
+from tests.system.failovers.losses.plans import LossPlan
+from tests.system.failovers.servers import DOWN_AFTER, PREFIX, STEP_TIMEOUT, ask, has_caught_up
 
 
 class Deployment(ABC):

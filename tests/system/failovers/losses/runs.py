@@ -15,15 +15,15 @@ from pathlib import Path
 import redis
 
 from redbolt._redis.protocol.replicas import STALL_NS
-from tests.failovers.losses import journal, witness
-from tests.failovers.losses.deployments import Cluster, Sentinels
-from tests.failovers.losses.journal import CONTENDED, UNCONTENDED, Journal
-from tests.failovers.losses.plans import WORKERS, LossPlan
-from tests.failovers.runs import Outcome, until_conclusive
-from tests.failovers.servers import STEP_TIMEOUT, ask
-from tests.recovery.process import ENVIRONMENT, ROOT
 from tests.support.clients import eventually
 from tests.support.timing_checks import TimingFailure
+from tests.system.failovers.losses import journal, witness
+from tests.system.failovers.losses.deployments import Cluster, Sentinels
+from tests.system.failovers.losses.journal import CONTENDED, UNCONTENDED, Journal
+from tests.system.failovers.losses.plans import WORKERS, LossPlan
+from tests.system.failovers.runs import Outcome, until_conclusive
+from tests.system.failovers.servers import STEP_TIMEOUT, ask
+from tests.system.recovery.process import ENVIRONMENT, ROOT
 
 
 def play(plan: LossPlan) -> Outcome:
@@ -68,7 +68,7 @@ class Run:
         environment.pop("REDBOLT_ENGINE", None)
         with self._log.open("ab") as log:
             self._parent = subprocess.Popen(
-                [sys.executable, "-m", "tests.failovers.losses.worker"],
+                [sys.executable, "-m", "tests.system.failovers.losses.worker"],
                 cwd=ROOT,
                 env=environment,
                 stdin=subprocess.PIPE,

@@ -7,9 +7,9 @@ from itertools import product
 import pytest
 import redis
 
-from tests.failovers.losses import journal, plans, witness
-from tests.failovers.losses.journal import Entry
 from tests.support.old_release import ROOT
+from tests.system.failovers.losses import journal, plans, witness
+from tests.system.failovers.losses.journal import Entry
 
 SEED = 2
 
@@ -20,7 +20,7 @@ def test_planned_failover_with_two_replicas_loses_nothing_that_was_reported():
     plan = plans.draw(SEED)
     assert (plan.deployment, plan.failover, plan.replicas) == ("sentinel", "planned", 2)
     assert plan.server == "valkey"
-    command = [sys.executable, "-m", "tests.failovers", "--losses", str(SEED)]
+    command = [sys.executable, "-m", "tests.system.failovers", "--losses", str(SEED)]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     assert run.stdout.endswith("1 passed\n")

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
-from tests.failovers.losses import journal
-from tests.failovers.losses.journal import Entry
 from tests.long.history.claims import Claim, non_increasing_fences, overlaps
+from tests.system.failovers.losses import journal
+from tests.system.failovers.losses.journal import Entry
 
 FENCE_COUNTER = f"redbolt_fence:{journal.FENCED}"
 FIRST_FENCE = 4_000_000_000_000_000

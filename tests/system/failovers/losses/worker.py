@@ -22,10 +22,10 @@ from functools import partial
 from typing import Any
 
 import redbolt.asyncio
-from tests.failovers.losses import journal
-from tests.failovers.losses.journal import EXTENDED_LEASE, LONG_LEASE, TAG, Entry
-from tests.failovers.losses.plans import WORKERS
-from tests.recovery.calls import entered, maybe_await, run_sync
+from tests.system.failovers.losses import journal
+from tests.system.failovers.losses.journal import EXTENDED_LEASE, LONG_LEASE, TAG, Entry
+from tests.system.failovers.losses.plans import WORKERS
+from tests.system.recovery.calls import entered, maybe_await, run_sync
 
 LEASE = 3  # seconds; a failover may lose a release, and the others then wait this long
 RENEWED_LEASE = 1  # seconds; shorter than the time for which a replaced primary accepts renewals

@@ -11,7 +11,7 @@ import pytest
 from redbolt import Lease, LockLost, LockNotOwned, LockTimeout
 from redbolt.asyncio import Lock
 from redbolt.local import LocalNodes
-from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, UNANSWERED, VALIDITY, Clock
+from tests.locks.redis.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, UNANSWERED, VALIDITY, Clock
 from tests.support.clients import raw
 from tests.support.deployments import NAME
 from tests.support.event_loops import eventually_async, run_loop_iterations, this_task

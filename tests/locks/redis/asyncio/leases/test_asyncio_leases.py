@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from redbolt import Lease, LockLost
-from tests.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, Clock
+from tests.locks.redis.asyncio.leases.helpers import GONE, RAN_OUT, RENEWAL_DUE, Clock
 from tests.support.deployments import NAME
 from tests.support.event_loops import eventually_async, run_loop_iterations
 from tests.support.renewed_locks import key_ttls_ms, lease_of, renewal_count, shorten_ttl, wait_for_renewal

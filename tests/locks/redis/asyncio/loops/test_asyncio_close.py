@@ -19,7 +19,7 @@ import redbolt.asyncio
 from redbolt import LockError, LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._locks.redis.waiting import outage
 from redbolt._locks.redis.waiting import queue as queues
-from tests.asyncio.loops.helpers import (
+from tests.locks.redis.asyncio.loops.helpers import (
     NODE_TIMEOUT,
     assert_no_keys_left,
     connections,

@@ -21,7 +21,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt.local import LocalNodes
-from tests.asyncio.loops.helpers import assert_no_keys_left, keys, make_lock, run, start_task
+from tests.locks.redis.asyncio.loops.helpers import assert_no_keys_left, keys, make_lock, run, start_task
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.event_loops import eventually_async, new_loop
 from tests.support.programs import expect, finish, program

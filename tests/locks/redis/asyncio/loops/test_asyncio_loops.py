@@ -14,7 +14,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt._redis.engine import event_loop
-from tests.asyncio.loops.helpers import assert_no_keys_left, connections, keys, make_lock, run
+from tests.locks.redis.asyncio.loops.helpers import assert_no_keys_left, connections, keys, make_lock, run
 from tests.support.clients import client_list, eventually, fd_count, thread_count
 from tests.support.deployments import stable_count
 from tests.support.event_loops import eventually_async

@@ -13,7 +13,7 @@ from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
-from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock, tokens
+from tests.locks.redis.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock, tokens
 from tests.support.actors import APIS, each_api
 from tests.support.clients import eventually, raw
 from tests.support.deployments import LOCK_TYPES, NAME, Deployment

@@ -21,7 +21,7 @@ from redbolt._redis.protocol.commands import (
     Command,
 )
 from redbolt.local import LocalNodes
-from tests.operations.hand_off.helpers import LONG_TIMEOUT, tokens
+from tests.locks.redis.operations.hand_off.helpers import LONG_TIMEOUT, tokens
 from tests.support.clients import LONG_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.deployments import NAME, Deployment
 from tests.support.faults import FAULT_TIMEOUT, TOLERANCE, FaultyNodes, finishes_within

@@ -19,8 +19,8 @@ from redbolt import LockNotOwned
 from redbolt._base.clock import now_ns
 from redbolt._locks.redis.operations import hand_off
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
-from tests.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock
+from tests.locks.redis.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import SLACK, eventually
 from tests.support.deployments import LOCK_TYPES, NAME, Deployment
 from tests.support.programs import finish, program

@@ -16,8 +16,8 @@ from redbolt._locks.redis.waiting import server_queue
 from redbolt._locks.redis.waiting.server_queue import Ticket
 from redbolt._redis.engine.listener import dispatcher_for
 from redbolt._redis.protocol.commands import QUEUE_QUIT
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
-from tests.operations.steps.test_hot_locks import Contender
+from tests.locks.redis.operations.steps.test_hot_locks import Contender
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.requests import InBackground
 

@@ -21,7 +21,7 @@ from redbolt._redis.engine.choice import load
 
 pytestmark = pytest.mark.parametrize("engine_kind", ["native"])
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[5]
 METHODS = [name for name in vars(LockSteps) if not name.startswith("_")]
 LOCKS = {
     "Lock": lambda url, name: redbolt.Lock(url, name),

@@ -17,7 +17,7 @@ import pytest
 
 import redbolt
 from redbolt import LockLost, LockNotOwned, ReleaseUnconfirmed
-from tests.lock.test_interrupts import Interrupt, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import Interrupt, run_with_interrupt
 from tests.support.clients import eventually, raw
 from tests.support.deployments import release_with_retry
 from tests.support.programs import finish, program

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import STYLES, Locks
+from tests.locks.redis.types.locker.helpers import STYLES, Locks
 from tests.support.clients import urls_of
 
 

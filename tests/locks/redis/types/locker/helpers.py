@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import redbolt
 from redbolt.local import LocalNode
-from tests.lock.test_arguments import INVALID_DURATIONS
+from tests.locks.redis.types.test_arguments import INVALID_DURATIONS
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.resp import NIL
 from tests.support.scripted_node import ScriptedNode

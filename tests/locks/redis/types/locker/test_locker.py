@@ -12,7 +12,7 @@ import pytest
 
 from redbolt import Locker, NodesUnavailable, RedLock
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import (
+from tests.locks.redis.types.locker.helpers import (
     FOREIGN_TOKEN,
     NODE_TIMEOUT,
     STYLES,

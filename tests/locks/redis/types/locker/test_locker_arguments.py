@@ -14,14 +14,14 @@ import redbolt
 from redbolt import Locker, NodesUnavailable
 from redbolt._redis.engine.contract import PROBE_TOKEN
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import (
+from tests.locks.redis.types.locker.helpers import (
     INVALID_COUNTS,
     INVALID_DELAYS,
     NODE_TIMEOUT,
     LockerStyle,
     expect_all_reply,
 )
-from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
+from tests.locks.redis.types.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
 from tests.support.actors import Actors, each_api
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused

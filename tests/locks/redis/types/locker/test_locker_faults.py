@@ -13,7 +13,7 @@ import pytest
 
 from redbolt import NodesUnavailable, ReleaseUnconfirmed, SetupError
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import (
+from tests.locks.redis.types.locker.helpers import (
     FOREIGN_TOKEN,
     Locks,
     acquire_on_all,
@@ -21,7 +21,12 @@ from tests.lock.locker.helpers import (
     expect_all_reply,
     expect_ttl,
 )
-from tests.lock.test_interrupts import Instruction, Interrupt, expect_no_tokens, run_with_interrupt
+from tests.locks.redis.types.test_interrupts import (
+    Instruction,
+    Interrupt,
+    expect_no_tokens,
+    run_with_interrupt,
+)
 from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbolt.local import LocalNodes
-from tests.lock.plain.helpers import LockServers
+from tests.locks.redis.types.plain.helpers import LockServers
 
 
 @pytest.fixture(params=["Lock", "RedLock"])

@@ -17,7 +17,7 @@ import redis.lock
 import redbolt
 import redbolt._base.retry
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
+from tests.locks.redis.types.plain.helpers import SCHEDULING_DELAY, LockServers
 from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import eventually, raw
 from tests.support.programs import finish, program

@@ -12,7 +12,7 @@ import redbolt
 import redbolt._base.retry
 from redbolt import LockError, LockLost, LockNotOwned, LockTimeout, NodesUnavailable, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import LockServers
+from tests.locks.redis.types.plain.helpers import LockServers
 from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually
 from tests.support.faults import paused

@@ -10,7 +10,7 @@ import redbolt
 import redbolt._base.retry
 from redbolt import LockLost, NodesUnavailable
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.plain.helpers import SCHEDULING_DELAY, LockServers
+from tests.locks.redis.types.plain.helpers import SCHEDULING_DELAY, LockServers
 from tests.support.clients import raw
 from tests.support.faults import paused
 from tests.support.timing_checks import timing_check

@@ -12,7 +12,7 @@ import redbolt
 import redbolt._base.retry
 from redbolt import LockError, LockNotOwned, LockTimeout
 from redbolt.local import LocalNode
-from tests.lock.plain.helpers import LockServers
+from tests.locks.redis.types.plain.helpers import LockServers
 from tests.support.actors import each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.monitor import Monitor

@@ -21,7 +21,7 @@ from redbolt.local import LocalNode, LocalNodes
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.requests import InBackground
 
-PERMISSIONS_PAGE = Path(__file__).parents[3] / "docs" / "permissions.md"
+PERMISSIONS_PAGE = Path(__file__).parents[5] / "docs" / "permissions.md"
 ROWS = re.findall(r"^\| (`[A-Z].*?) \| (.*?) \| (`~.*?) \| ?(.*?) ?\|$", PERMISSIONS_PAGE.read_text(), re.M)
 COMMANDS = {
     lock_type: [command.replace("\\", "").lower() for command in re.findall("`(.*?)`", commands)]

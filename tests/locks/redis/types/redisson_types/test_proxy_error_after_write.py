@@ -5,7 +5,7 @@ from redis import Redis, ResponseError
 
 from redbolt import NodesUnavailable
 from redbolt.compat.redis_py import Lock
-from tests.engine.test_unknown_errors import Proxy
+from tests.redis.engine.test_unknown_errors import Proxy
 from tests.support.actors import APIS, Actors
 from tests.support.clients import eventually, raw
 from tests.support.resp import error

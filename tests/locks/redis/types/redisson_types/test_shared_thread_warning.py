@@ -10,7 +10,7 @@ import pytest
 
 import redbolt
 from redbolt._base.log import warn_once
-from tests.lock.redisson_types.test_lock_identity import LOCK_FACTORIES
+from tests.locks.redis.types.redisson_types.test_lock_identity import LOCK_FACTORIES
 
 
 @pytest.fixture(params=LOCK_FACTORIES)

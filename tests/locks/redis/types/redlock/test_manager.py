@@ -1,6 +1,6 @@
 """The manager style of `RedLock`: the mapping that it returns, its arguments, and both styles together.
 
-What it has in common with `Locker` is in tests/lock/locker.
+What it has in common with `Locker` is in tests/locks/redis/types/locker.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 
 from redbolt import LockError, LockLost, LockNotOwned, NodesUnavailable, RedLock, ReleaseUnconfirmed, Retry
 from redbolt.local import LocalNode, LocalNodes
-from tests.lock.locker.helpers import (
+from tests.locks.redis.types.locker.helpers import (
     FOREIGN_TOKEN,
     INVALID_COUNTS,
     INVALID_DELAYS,
@@ -25,7 +25,7 @@ from tests.lock.locker.helpers import (
     expect_ttl,
     reply_as_held,
 )
-from tests.lock.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
+from tests.locks.redis.types.test_arguments import INVALID_DURATIONS, INVALID_NAMES, error_message
 from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import SLACK, eventually, raw, urls_of
 from tests.support.faults import paused

@@ -9,7 +9,7 @@ import redbolt
 from redbolt._cli.commands import cli
 from redbolt._locks.redis.operations import force_unlock, restore, restore_throttle
 from redbolt._tools.admin import redis_locks
-from tests.lock.redlock.test_zones import hold, keys_on
+from tests.locks.redis.types.redlock.test_zones import hold, keys_on
 from tests.support.actors import each_api
 from tests.support.all_nodes import wait_for_writes
 from tests.support.clients import eventually, raw, urls_of

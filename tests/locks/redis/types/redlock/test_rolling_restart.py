@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from tests.lock.redlock.test_zones import keys_on
+from tests.locks.redis.types.redlock.test_zones import keys_on
 from tests.support.actors import each_api
 from tests.support.clients import eventually, urls_of
 

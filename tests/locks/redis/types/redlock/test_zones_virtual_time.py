@@ -7,7 +7,7 @@ import pytest
 
 import redbolt.asyncio as api
 from redbolt import LockTimeout, Retry
-from tests.simulation.zones import Zones
+from tests.system.simulation.zones import Zones
 
 pytestmark = [
     pytest.mark.slow,

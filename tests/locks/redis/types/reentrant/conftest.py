@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import LockServer, Subscriber
+from tests.locks.redis.types.reentrant.helpers import LockServer, Subscriber
 from tests.support.clients import HasAddress
 
 

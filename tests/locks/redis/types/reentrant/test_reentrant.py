@@ -10,7 +10,7 @@ import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
+from tests.locks.redis.types.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
 from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.clients import LONG_NODE_TIMEOUT, HasAddress, eventually, raw
 from tests.support.monitor import Monitor

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.lock.reentrant.helpers import LockServer, owner_of
+from tests.locks.redis.types.reentrant.helpers import LockServer, owner_of
 from tests.support.actors import Actors, each_api
 from tests.support.monitor import Monitor
 from tests.support.scripted_node import ScriptedNode

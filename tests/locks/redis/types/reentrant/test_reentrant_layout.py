@@ -11,7 +11,7 @@ import pytest
 import redbolt
 from redbolt import LockTimeout, ReentrantLock
 from redbolt._redis.engine.contract import MAX_KEY
-from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
+from tests.locks.redis.types.reentrant.helpers import LockServer, Subscriber, owner_of
 from tests.support.actors import each_api
 from tests.support.clients import HasAddress, eventually
 from tests.support.monitor import Monitor

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from redbolt import LockLost, LockNotOwned, ReentrantLock
-from tests.lock.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
+from tests.locks.redis.types.reentrant.helpers import OPERATIONS, LockServer, Subscriber, owner_of
 from tests.support.actors import each_api, each_api_and_loop
 from tests.support.clients import SLACK, HasAddress, eventually
 from tests.support.requests import run_in_other_thread

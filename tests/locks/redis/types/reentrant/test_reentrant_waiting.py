@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.lock.reentrant.helpers import LockServer
+from tests.locks.redis.types.reentrant.helpers import LockServer
 from tests.support.clients import SLACK, eventually
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import LockServer
+from tests.locks.redis.types.reentrant.helpers import LockServer
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ import pytest
 from redbolt import LockNotOwned, NodesUnavailable, ReentrantLock
 from redbolt._locks.redis.base.sync import SyncLock
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import LockServer, owner_of
-from tests.lock.test_interrupts import Instruction, Interrupt, run_with_interrupt
+from tests.locks.redis.types.reentrant.helpers import LockServer, owner_of
+from tests.locks.redis.types.test_interrupts import Instruction, Interrupt, run_with_interrupt
 from tests.support.clients import SHORT_NODE_TIMEOUT, SLACK, eventually, raw
 from tests.support.monitor import Monitor
 from tests.support.programs import main
@@ -202,7 +202,7 @@ def run_scenario(scenario: str, **arguments: Any) -> Any:
         [
             sys.executable,
             "-m",
-            "tests.lock.reentrant_faults.test_reentrant_interrupts",
+            "tests.locks.redis.types.reentrant_faults.test_reentrant_interrupts",
             json.dumps([scenario, arguments]),
         ],
         capture_output=True,

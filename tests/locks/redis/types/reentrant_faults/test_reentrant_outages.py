@@ -13,8 +13,8 @@ import pytest
 import redbolt
 from redbolt import LockLost, LockNotOwned, NodesUnavailable, ReentrantLock, ReleaseUnconfirmed
 from redbolt.local import LocalNode
-from tests.lock.reentrant.helpers import LockServer, Subscriber, owner_of
-from tests.lock.reentrant_faults.helpers import (
+from tests.locks.redis.types.reentrant.helpers import LockServer, Subscriber, owner_of
+from tests.locks.redis.types.reentrant_faults.helpers import (
     LATCHES,
     SCHEDULING_DELAY,
     expect_no_latches,

@@ -8,8 +8,8 @@ import pytest
 
 import redbolt
 from redbolt import NodesUnavailable, ReentrantLock, ReleaseUnconfirmed, SetupError
-from tests.lock.reentrant.helpers import LockServer, owner_of
-from tests.lock.reentrant_faults.helpers import SCHEDULING_DELAY, make_lock, warm_up
+from tests.locks.redis.types.reentrant.helpers import LockServer, owner_of
+from tests.locks.redis.types.reentrant_faults.helpers import SCHEDULING_DELAY, make_lock, warm_up
 from tests.support.clients import LONG_NODE_TIMEOUT
 from tests.support.faults import finishes_within
 from tests.support.monitor import Monitor

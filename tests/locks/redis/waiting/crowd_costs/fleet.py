@@ -1,6 +1,6 @@
 """A program that forks processes which contend for one lock, and prints what their acquires cost.
 
-    python -m tests.waiting.crowd_costs.fleet ROW CALLERS URL...
+    python -m tests.locks.redis.waiting.crowd_costs.fleet ROW CALLERS URL...
 
 It measures `FEW` processes, adds more, and measures `MANY`. Each result is a line of JSON; see `Cost`.
 """
@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import redis
 
-from tests.waiting.crowd_costs.callers import CALLERS
-from tests.waiting.crowd_costs.table import ROWS
+from tests.locks.redis.waiting.crowd_costs.callers import CALLERS
+from tests.locks.redis.waiting.crowd_costs.table import ROWS
 
 FEW = 4
 MANY = 32

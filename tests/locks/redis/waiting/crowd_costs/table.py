@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import redbolt
 import redbolt.compat
-from tests.waiting.crowd_costs.callers import HOLD, TIMEOUT
+from tests.locks.redis.waiting.crowd_costs.callers import HOLD, TIMEOUT
 
 MANY_ATTEMPTS = 1_000_000
 

@@ -18,13 +18,13 @@ import redbolt.compat
 from redbolt._locks.keywords import WaitingMethod
 from redbolt.compat import redis_py
 from tests.conftest import ENGINE_KINDS
+from tests.locks.redis.waiting.crowd_costs import fleet
+from tests.locks.redis.waiting.crowd_costs.fleet import FEW, MANY, Cost
+from tests.locks.redis.waiting.crowd_costs.table import ROWS
 from tests.support import forked
 from tests.support.clients import raw
-from tests.waiting.crowd_costs import fleet
-from tests.waiting.crowd_costs.fleet import FEW, MANY, Cost
-from tests.waiting.crowd_costs.table import ROWS
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[5]
 RACE_REQUESTS = 2  # an attempt, and a query that watches the key again
 
 # CI runs these cases, and the nightly tests run all others.

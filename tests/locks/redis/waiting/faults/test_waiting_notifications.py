@@ -13,6 +13,7 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNodes
+from tests.locks.redis.waiting.faults.helpers import MAX_WAKE_DELAY, TOLERANCE, HoldingProxies, parametrize
 from tests.support.clients import SLACK, eventually, raw
 from tests.support.deployments import (
     NAME,
@@ -22,7 +23,6 @@ from tests.support.deployments import (
 )
 from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
-from tests.waiting.faults.helpers import MAX_WAKE_DELAY, TOLERANCE, HoldingProxies, parametrize
 
 
 @pytest.fixture

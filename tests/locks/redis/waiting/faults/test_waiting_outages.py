@@ -10,6 +10,13 @@ import pytest
 
 import redbolt
 from redbolt.local import LocalNode, LocalNodes
+from tests.locks.redis.waiting.faults.helpers import (
+    MAX_WAKE_DELAY,
+    TOLERANCE,
+    HoldingProxies,
+    HoldingProxy,
+    parametrize,
+)
 from tests.support.clients import SLACK, HasAddress, eventually, raw
 from tests.support.deployments import (
     NAME,
@@ -24,7 +31,6 @@ from tests.support.deployments import (
 from tests.support.faults import FAULT_TIMEOUT
 from tests.support.requests import InBackground
 from tests.support.timing_checks import timing_check
-from tests.waiting.faults.helpers import MAX_WAKE_DELAY, TOLERANCE, HoldingProxies, HoldingProxy, parametrize
 
 # ---- connections and servers ----
 

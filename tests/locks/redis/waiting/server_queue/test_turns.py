@@ -6,7 +6,7 @@ from redis.crc import key_slot
 from redbolt import LockLost
 from redbolt._locks.redis.waiting import server_queue
 from redbolt.local import LocalCluster, LocalSentinels
-from tests.clients.test_cluster import SlotMove
+from tests.redis.clients.test_cluster import SlotMove
 from tests.support.clients import eventually, raw
 from tests.support.contenders import ENTRIES, QUEUED_LOCK_TYPES, TICKETS, WAIT_TIMEOUT
 from tests.support.monitor import Monitor

@@ -6,7 +6,7 @@ from contextlib import suppress
 import pytest
 
 import redbolt
-from tests.lock.redisson_types.test_permissions import (
+from tests.locks.redis.types.redisson_types.test_permissions import (
     ACL_PATTERNS,
     COMMANDS,
     HANDSHAKE_COMMANDS,
