@@ -45,7 +45,7 @@ _MOVED_MODULES: Final = {
     "redbolt._engine.event_loop": "redbolt._redis.engine.event_loop",
     "redbolt._engine.registry": "redbolt._redis.engine.registry",
     "redbolt._holders.labels": "redbolt._locks.holders.labels",
-    "redbolt._holders.tasks": "redbolt._locks.holders.tasks",
+    "redbolt._holders.tasks": "redbolt._locks.redis.lease.loss_async",
     "redbolt._local.cluster": "redbolt._tools.local.cluster",
     "redbolt._local.isolation": "redbolt._tools.local.isolation",
     "redbolt._local.node": "redbolt._tools.local.node",

@@ -8,7 +8,6 @@ from typing import Any, Unpack, cast
 from redbolt._base.connected import Connected
 from redbolt._base.signatures import lists_options
 from redbolt._locks.backends import Sessions, backend_of
-from redbolt._locks.keywords import ConnectKeywords
 from redbolt._locks.redis.types.latch import CountDownLatch
 from redbolt._locks.redis.types.lock import Lock, RedLock
 from redbolt._locks.redis.types.multi import MultiLock
@@ -23,6 +22,7 @@ from redbolt._services.connect import base as _servers
 from redbolt._services.connect.decorators import leader_method
 from redbolt._services.connect.options import checked_defaults
 from redbolt._services.jobs.election import leader
+from redbolt._services.keywords import ConnectKeywords
 from redbolt._services.limiter.rate_limiter import RateLimiter
 from redbolt._services.stock.stock import Stock
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import redbolt.asyncio
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 
 from .all_nodes import run_on_all
 from .clients import SLACK, eventually

@@ -22,8 +22,8 @@ import redis.asyncio
 from redbolt._base.clock import now_ns
 from redbolt._base.interpreter import get_frame
 from redbolt._locks.holders.callers import lease_of
-from redbolt._locks.holders.lease import Lease
 from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.protocol.quorum import GRANTED, REFUSED
 from redbolt.errors import LockError
 from redbolt.monitoring import Event, observe

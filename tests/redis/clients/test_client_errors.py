@@ -205,7 +205,7 @@ def test_redis_lock_code_creates_errors_only_through_the_clients_error_classes()
     assert {
         path for path in direct if not path.startswith(("_locks/sessions", "_locks/sql", "_locks/zookeeper"))
     } == {
-        "_locks/holders/lease.py",
+        "_locks/redis/lease/lease.py",
         "_tools/lock_losses.py",
     }
 

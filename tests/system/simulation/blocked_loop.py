@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from redbolt import LockError
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt.asyncio import Lock
 
 from .loop import ITERATION_NS

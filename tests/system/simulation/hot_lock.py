@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from unittest import mock
 
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import contended_fast_path
 from redbolt._locks.redis.waiting.pipelined_acquire import PipelinedAcquire
 from redbolt._locks.redis.waiting.server_queue import keys_of_queue, wake_up_keys_of

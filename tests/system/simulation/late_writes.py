@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 
 from redbolt import LockError
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.clients.node import Node
 from redbolt.asyncio import Lock, RedLock, ReentrantLock, ReentrantRedLock
 

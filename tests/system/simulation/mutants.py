@@ -10,7 +10,7 @@ from typing import Any
 from unittest import mock
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import extend, force_unlock, leases, restore_throttle, steps, ttl_write
 from redbolt._locks.redis.profile import options
 from redbolt._locks.redis.profile.layout import Layout

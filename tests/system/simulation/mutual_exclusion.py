@@ -23,7 +23,7 @@ from typing import Any
 from unittest import mock
 
 from redbolt import LockError, NodesUnavailable
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import unconfirmed
 from redbolt._locks.redis.waiting import yielding
 from redbolt._locks.redis.waiting.server_queue import Ticket

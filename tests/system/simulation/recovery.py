@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from redbolt import LockError
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.clients.node import Node
 from redbolt.asyncio import (
     FairLock,

@@ -20,14 +20,13 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from redbolt._base.interpreter import exit_stack_of, get_frame
+from redbolt._locks.holders.block_fields import BlockFields
 from redbolt._locks.holders.call_drivers import CallGenerator
-from redbolt._locks.holders.fields import BlockFields
 from redbolt._locks.holders.lease_protocol import AnyLease
 from redbolt.errors import LockLost
 
 if TYPE_CHECKING:
     from redbolt._locks.holders.callers import Caller, OwnableLock
-    from redbolt._locks.holders.lease import Lease
 
 __all__ = [
     "WRAPPER_FUNCTIONS", "Block", "anchor_of_block", "begin_block", "block_of_destroyed_task",
@@ -36,7 +35,7 @@ __all__ = [
 ]  # fmt: skip
 
 
-class Block[LeaseT: AnyLease = Lease](BlockFields):
+class Block[LeaseT: AnyLease](BlockFields):
     """An open ``with`` block.
 
     Attributes:
@@ -47,7 +46,7 @@ class Block[LeaseT: AnyLease = Lease](BlockFields):
         watch: ends the block if its exit is interrupted; see `redbolt._locks.holders.with_statements`.
     """
 
-    __slots__ = ()  # declare new fields in `redbolt._locks.holders.fields`
+    __slots__ = ()  # declare new fields in `redbolt._locks.holders.block_fields`
 
     def __init__(self, anchor: object, caller: Caller) -> None:
         self.anchor = anchor

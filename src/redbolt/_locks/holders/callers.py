@@ -9,22 +9,15 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from redbolt._base import process
 from redbolt._base.interpreter import running_loop
 from redbolt._locks.holders.blocks import Block, is_inside
 from redbolt._locks.holders.lease_protocol import AnyLease
-from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.holders.loss import AnyOnLost
 from redbolt._locks.holders.units_of_work import note_request, warn_if_shared
 from redbolt._redis.clients.server_identity import aliases_of
-from redbolt._redis.engine import Engine
-
-if TYPE_CHECKING:
-    from redbolt._locks.holders.lease import Lease
-    from redbolt._locks.redis.operations.steps_protocol import LockSteps
-    from redbolt._locks.redis.waiting.waiter import Waiter
-    from redbolt._redis.engine.drivers import Sender
 
 __all__ = [
     "ANY_OWNER",
@@ -49,7 +42,14 @@ ANY_OWNER: Final = 0
 _MAX_EXPIRED_LEASES: Final = 32
 
 
-class OwnableLock[LeaseT: AnyLease = Lease](Protocol):
+class _BlockSteps(Protocol):
+    """A backend's shortcut for ending a ``with`` block."""
+
+    def end_sole_block(self, lock: Any, caller: Caller, /) -> Block[Any] | None:
+        """End and return the only open block of a lock, if it is the caller's and its lease is valid."""
+
+
+class OwnableLock[LeaseT: AnyLease](Protocol):
     """The interface of a lock on any backend, parameterized by its lease type.
 
     Attributes:
@@ -66,8 +66,8 @@ class OwnableLock[LeaseT: AnyLease = Lease](Protocol):
     _is_per_caller: bool
 
     @property
-    def _lock_steps(self) -> LockSteps | None:
-        """`redbolt._locks.redis.operations.steps`, or its Cython implementation; None on other backends."""
+    def _lock_steps(self) -> _BlockSteps | None:
+        """The backend's shortcuts; None if it has none."""
 
     def _current_caller(self) -> Caller:
         """Return the calling thread or task."""
@@ -97,7 +97,7 @@ class Caller:
         self.sweep_threshold = 2 * _MAX_EXPIRED_LEASES  # `drop_expired` runs at this many reentrant leases
         self.source = source
         self.lifetime = lifetime
-        self.on_new_waiter: Callable[[Waiter], bool] | None = None
+        self.on_new_waiter: Callable[[Any], bool] | None = None
 
     @property
     def name(self) -> str:
@@ -123,11 +123,7 @@ class Caller:
         """Warn if this thread re-enters a lock for another task or request."""
         warn_if_shared(lease, self.owner)
 
-    def sender(self, engine: Engine) -> Sender:
-        """Return the object that sends this caller's requests. For a thread, this is the engine itself."""
-        return engine
-
-    def wrap_on_lost(self, on_lost: OnLost) -> OnLost:
+    def wrap_on_lost(self, on_lost: AnyOnLost) -> AnyOnLost:
         """Wrap ``on_lost`` so that the thread that detects a loss can call it."""
         return on_lost
 

@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from redbolt._base.weak import SideTable
-from redbolt._locks.holders.callers import Caller, lease_of
-
-if TYPE_CHECKING:
-    from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.holders.callers import Caller, OwnableLock, lease_of
+from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = ["acquire_numbers", "assign_acquire_number", "holding_ancestor"]
 
@@ -40,7 +38,7 @@ def assign_acquire_number(caller: Caller) -> int:
     return number
 
 
-def holding_ancestor(lock: RedisLock, caller: Caller) -> Caller | None:
+def holding_ancestor[LeaseT: AnyLease](lock: OwnableLock[LeaseT], caller: Caller) -> Caller | None:
     """Return the ancestor task that already had its current lease when it started the running task. Return
     None if the caller has a lease itself, or if there is no such task.
     """

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Sized
 
     from redbolt._locks.holders.blocks import Block
-    from redbolt._locks.holders.callers import Caller, ReentryName
+    from redbolt._locks.holders.callers import Caller, OwnableLock, ReentryName
 
 __all__ = ["AnyLease", "StoredLease"]
 
@@ -105,6 +105,10 @@ class AnyLease(Protocol):
     @property
     def lost_reason(self) -> str:
         """Why the lease was lost; empty if it was not."""
+
+    @property
+    def lock(self) -> OwnableLock[Any] | None:
+        """The lock object that the lease belongs to; None if that is unknown."""
 
     @property
     def holds(self) -> Sized | bool | None:

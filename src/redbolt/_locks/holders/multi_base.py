@@ -7,7 +7,6 @@ from redbolt._base.arguments import Seconds, check_bool, seconds
 from redbolt._base.signatures import constructor_of
 from redbolt._locks.holders.multi import WaitLimits
 from redbolt._locks.holders.release_errors import report_release_error
-from redbolt._redis.clients.valkey_errors import DEFAULT_ERRORS, Errors
 from redbolt.errors import LockError, LockTimeout, quoted
 
 __all__ = ["MultiLockBase", "resolve_wait_limits"]
@@ -143,7 +142,7 @@ class MultiLockBase[L: _Member]:
         self,
         keys: list[bytes],
         refusal: tuple[bytes, LockError] | None = None,
-        errors: Errors = DEFAULT_ERRORS,
+        error_type: type[LockTimeout] = LockTimeout,
     ) -> LockTimeout:
         """Return the error for a ``with`` statement that could not acquire the locks with these keys.
 
@@ -151,9 +150,9 @@ class MultiLockBase[L: _Member]:
         """
         failure = f"the locks {', '.join(map(quoted, keys))} were not acquired together before the timeout"
         if refusal is None:
-            return errors.LockTimeout(failure, keys[0])
+            return error_type(failure, keys[0])
         key, reason = refusal
-        return errors.LockTimeout(f"{failure}; {reason}", key)
+        return error_type(f"{failure}; {reason}", key)
 
     def _report_release_error(self, release_error: LockError, error: BaseException | None) -> None:
         """Raise a release error, or add it as a note to ``error`` if the ``with`` body raised

@@ -68,8 +68,7 @@ def end_blocks[LeaseT: AnyLease](
     holds_all = True
     hidden: list[LeaseT | None] = []
     for index, lock in reversed(list(enumerate(locks[: len(locks) - len(ended)]))):
-        # Typed as Any, because the generic type cannot express that only Redis locks have `_lock_steps`.
-        steps: Any = lock._lock_steps
+        steps = lock._lock_steps
         blocks[index] = None if steps is None else steps.end_sole_block(lock, caller)
         if blocks[index] is not None:
             continue

@@ -16,7 +16,6 @@ from redbolt._base.interpreter import get_frame, pool_job_of, running_loop
 from redbolt._base.log import warn_once
 from redbolt._base.weak import SideTable
 from redbolt._locks.holders.blocks import is_inside
-from redbolt._locks.holders.lease import Lease
 from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = [
@@ -50,7 +49,7 @@ class UnitOfWork(NamedTuple):
 
 _request_by_lease: Final[SideTable[UnitOfWork]] = SideTable()
 """The task or request that acquired each reentrant lease, unless a ``with`` statement acquired it."""
-_transaction_leases: Final = weakref.WeakValueDictionary[tuple[UnitOfWork, object, bytes], Lease]()
+_transaction_leases: Final = weakref.WeakValueDictionary[tuple[UnitOfWork, object, bytes], AnyLease]()
 """The leases that database transactions hold, by request, servers and key."""
 
 
@@ -59,18 +58,18 @@ def note_request(lease: AnyLease, owner: int) -> None:
     _request_by_lease[lease] = current_request(owner)
 
 
-def note_transaction_lease(lease: Lease, servers: object) -> None:
+def note_transaction_lease(lease: AnyLease, servers: object) -> None:
     """Record that the running task or request hands its lease over to its database transaction."""
     _transaction_leases[current_request(lease.owner), servers, lease.key] = lease
 
 
-def transaction_lease(servers: object, key: bytes, owner: int) -> Lease | None:
+def transaction_lease(servers: object, key: bytes, owner: int) -> AnyLease | None:
     """Return the valid lease of a lock, if the running task or request handed it over to a transaction."""
     lease = _transaction_leases.get((current_request(owner), servers, key)) if _transaction_leases else None
     return lease if lease is not None and lease.held else None
 
 
-def all_transaction_leases() -> Iterator[tuple[UnitOfWork, Lease]]:
+def all_transaction_leases() -> Iterator[tuple[UnitOfWork, AnyLease]]:
     """Yield each lease that was handed over to a transaction, with the request that acquired it."""
     references: list[Any] = _transaction_leases.valuerefs()  # copy atomically, since threads may add leases
     for reference in references:
@@ -105,7 +104,7 @@ def _is_suspended(lease: AnyLease) -> bool:
     """Return whether the lease's ``with`` block is in a suspended coroutine. The context alone cannot show
     who is inside the block, because tasks created there inherit it.
     """
-    lock = lease.lock if isinstance(lease, Lease) else None
+    lock = lease.lock
     for block in () if lock is None else lock._open_blocks.copy():
         frame = block.anchor
         if block.lease is lease and isinstance(frame, FrameType):

@@ -11,7 +11,7 @@ from redbolt._base import process
 from redbolt._base.background import call_in_foreground
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders import leak_warnings
-from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.loss import log_loss
 from redbolt._locks.holders.release_outcome import (
     UNCONFIRMED_REASON,
     Outcome,

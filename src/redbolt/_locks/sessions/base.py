@@ -14,7 +14,7 @@ from redbolt._base.tokens import read_label
 from redbolt._locks.holders.blocks import Block
 from redbolt._locks.holders.callers import Caller, ReentryName, lease_of
 from redbolt._locks.holders.labels import Holder
-from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.loss import log_loss
 from redbolt._locks.holders.multi_base import resolve_wait_limits
 from redbolt._locks.holders.permits import next_permit
 from redbolt._locks.holders.release_reminder import add_release_reminder

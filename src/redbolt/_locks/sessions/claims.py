@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
-import logging
 import threading
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from redbolt._base import process
 from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns
 from redbolt._base.log import ErrorGuard
 from redbolt._locks.holders.lease_protocol import StoredLease
-from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.loss import AnyOnLost, log_callback_error, log_loss
 from redbolt._locks.sessions.backend import SessionGrant
 from redbolt._locks.sessions.workers import WorkerPool
 from redbolt.errors import quoted
 
 __all__ = ["Claim"]
 
-_log = logging.getLogger("redbolt")
 _CALLBACK_THREADS = 4
 # The polling interval for lost locks. Polling is needed because no event signals that a session has expired.
 _POLL_INTERVAL_NS = 200_000_000
@@ -44,8 +40,9 @@ class Claim(StoredLease):
 
     release_unknown = False  # always False, because the backend itself retries an unconfirmed release
     _awaits_retry = False
+    lock = None  # a claim does not refer to its lock object
 
-    listeners: tuple[tuple[OnLost, OnLost], ...] = ()
+    listeners: tuple[tuple[AnyOnLost, AnyOnLost], ...] = ()
 
     def __init__(self, key: bytes, grant: SessionGrant, owner: int, is_of_block: bool = False) -> None:
         self.key = key
@@ -97,18 +94,15 @@ class Claim(StoredLease):
         """Monitor the claim: report a loss, and give up the lock when ``max_hold`` elapses."""
         _supervisor.add(self)
 
-    def add_listener(self, on_lost: OnLost, wrapped: OnLost) -> None:
+    def add_listener(self, on_lost: AnyOnLost, wrapped: AnyOnLost) -> None:
         """Have ``wrapped`` called at a loss, for an acquire that was given ``on_lost``."""
         self.listeners += ((on_lost, wrapped),)
 
-    def drop_listener(self, on_lost: OnLost) -> None:
+    def drop_listener(self, on_lost: AnyOnLost) -> None:
         """Undo the latest `add_listener` for this callback, if there is one."""
         found = [index for index, (given, _) in enumerate(self.listeners) if given is on_lost]
         if found:
             self.listeners = self.listeners[: found[-1]] + self.listeners[found[-1] + 1 :]
-
-
-type OnLost = Callable[[Any, str], object]
 
 
 class _Supervisor:
@@ -154,11 +148,11 @@ class _Supervisor:
             self._callback_pool.schedule(partial(_run_on_lost, on_lost, claim))
 
 
-def _run_on_lost(on_lost: OnLost, claim: Claim) -> None:
+def _run_on_lost(on_lost: AnyOnLost, claim: Claim) -> None:
     try:
         on_lost(claim, claim.lost_reason)
-    except Exception:
-        _log.exception("the on_lost callback of lock %s has failed", quoted(claim.key))
+    except Exception as error:
+        log_callback_error(claim.key, error)
     log_loss(claim.grant, f"lock {quoted(claim.key)} was lost: {claim.grant.lost}")
 
 

@@ -13,7 +13,7 @@ from redbolt._locks.holders.blocks import anchor_of_block
 from redbolt._locks.holders.call_drivers import CallGenerator, run_calls
 from redbolt._locks.holders.callers import calling_thread
 from redbolt._locks.holders.labels import Holder
-from redbolt._locks.holders.lease import Loss
+from redbolt._locks.holders.loss import Loss
 from redbolt._locks.holders.with_statements import exit_of_statement, watched_exit
 from redbolt._locks.sessions.backend import SessionGrant
 from redbolt._locks.sessions.base import unknown_keyword_error

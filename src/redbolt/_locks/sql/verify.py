@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from redbolt._locks.holders.call_drivers import CallGenerator
-from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.loss import log_loss
 from redbolt._locks.sessions.lock_algorithms import SessionLock
 from redbolt._locks.sql.driver_protocols import (
     AlchemyResult,

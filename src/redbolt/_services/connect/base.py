@@ -18,19 +18,18 @@ import redbolt._services.stock.stock
 from redbolt._base.arguments import Seconds
 from redbolt._base.connected import one_server, warn_of_unsupported_defaults, without_defaults
 from redbolt._base.signatures import lists_options
-from redbolt._locks.keywords import (
+from redbolt._locks.redis.keywords import (
     CounterKeywords,
     LockKeywords,
     MemberKeywords,
-    RateLimiterKeywords,
     RedLockKeywords,
     ReentrantRedLockKeywords,
     SemaphoreKeywords,
-    StockKeywords,
     UnfencedKeywords,
 )
 from redbolt._locks.redis.profile.options import merge_lock_options
 from redbolt._services.connect.decorators import WithDecorators, distinct_names, merged_options
+from redbolt._services.keywords import RateLimiterKeywords, StockKeywords
 from redbolt._services.limiter.rate_limiter import Limit
 from redbolt._services.limiter.rules import Quotas
 

@@ -7,11 +7,11 @@ from functools import wraps
 from typing import Any, cast
 
 from redbolt._base.connected import Connected, without_defaults
-from redbolt._locks.keywords import IdempotentKeywords, LockedKeywords
 from redbolt._services.idempotent.idempotency import idempotent
 from redbolt._services.jobs.locked import locked
 from redbolt._services.jobs.once import once
 from redbolt._services.jobs.options import LEADER_INHERITED_OPTIONS, ONCE_INHERITED_OPTIONS
+from redbolt._services.keywords import IdempotentKeywords, LockedKeywords
 
 __all__ = ["WithDecorators", "distinct_names", "leader_method", "merged_options"]
 

@@ -7,9 +7,9 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from redbolt._base.log import warn_once
-from redbolt._locks.keywords import ConnectKeywords, LockedKeywords, StockKeywords
 from redbolt._locks.redis.base.attributes import unexpected_keyword_error
 from redbolt._redis.clients.node import as_node
+from redbolt._services.keywords import ConnectKeywords, LockedKeywords, StockKeywords
 
 __all__ = ["checked_defaults"]
 

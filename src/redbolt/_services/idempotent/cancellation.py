@@ -27,7 +27,7 @@ from contextvars import Context, copy_context
 from typing import Any, Final, override
 
 from redbolt._base.shields import enclosing_shields
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 
 __all__ = ["run_to_end"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Unpack
 
 from redbolt._base.signatures import lists_options
-from redbolt._locks.keywords import IdempotentKeywords
 from redbolt._locks.redis.base.base import LockBase
+from redbolt._services.keywords import IdempotentKeywords
 lazy from redbolt._services.idempotent.records import record_key
 lazy from redbolt._services.idempotent.runs import Server, lock_maker
 

@@ -15,14 +15,14 @@ from redbolt._base.background import ForegroundThread
 from redbolt._base.log import ErrorGuard, warn_once
 from redbolt._base.signatures import lists_options
 from redbolt._locks.holders.callers import ANY_OWNER, calling_thread
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.keywords import LeaderKeywords
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._locks.redis.base.redlock import QuorumLock
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting.waiter import Waiter
 from redbolt._redis.clients.client_types import SessionClient
 from redbolt._redis.clients.node import NodeLike
 from redbolt._services.jobs.leader import CALLBACK_TIMEOUT, STEP_DOWN_TIMEOUT, LeaderBase
+from redbolt._services.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 
 __all__ = ["Leader", "leader"]

@@ -19,13 +19,13 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.interpreter import running_loop
 from redbolt._base.signatures import lists_options
 from redbolt._locks.holders.callers import ANY_OWNER
-from redbolt._locks.keywords import LeaderKeywords
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._locks.redis.base.redlock import QuorumLock
 from redbolt._locks.redis.operations.leases import undo
 from redbolt._redis.clients.client_types import SessionClient
 from redbolt._redis.clients.node import NodeLike
 from redbolt._services.jobs.leader import CALLBACK_TIMEOUT, STEP_DOWN_TIMEOUT, LeaderBase
+from redbolt._services.keywords import LeaderKeywords
 from redbolt.errors import LockError, quoted
 
 __all__ = ["Leader", "leader"]

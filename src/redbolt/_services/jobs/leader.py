@@ -15,7 +15,7 @@ from redbolt._base.connected import Connected, warn_of_ignored_defaults, without
 from redbolt._base.retry import Retry
 from redbolt._locks.backends import backend_of, servers_of
 from redbolt._locks.holders.labels import call_site_label
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.clients.client_types import SessionClient
 from redbolt._redis.clients.node import NodeLike
 from redbolt._services.jobs.options import LEADER_INHERITED_OPTIONS, leader_options

@@ -10,12 +10,12 @@ from typing import Any, Literal, Unpack, overload
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import lists_options
 from redbolt._locks.backends import Backend, backend_of, lock_types_for
-from redbolt._locks.keywords import LockedKeywords
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._locks.redis.base.redlock import QuorumLock
 from redbolt._services.jobs.decorated import Servers, ServerSource, check_function, wrap_with_lock
 from redbolt._services.jobs.decorator_protocol import SkippingDecorator
 from redbolt._services.jobs.options import locked_options
+from redbolt._services.keywords import LockedKeywords
 from redbolt._services.names.naming import LockName
 
 __all__ = ["locked"]

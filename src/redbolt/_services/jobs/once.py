@@ -12,13 +12,13 @@ from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.connected import Connected, without_defaults
 from redbolt._base.signatures import lists_options
 from redbolt._locks.backends import backend_of, lock_types_for
-from redbolt._locks.keywords import OnceKeywords
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._locks.redis.base.redlock import QuorumLock
 from redbolt._services.jobs.decorated import Servers, ServerSource, check_function, wrap_with_lock
 from redbolt._services.jobs.decorator_protocol import SkippingDecorator
 from redbolt._services.jobs.options import ONCE_INHERITED_OPTIONS, once_options, wait_ns_of
 from redbolt._services.jobs.schedule import schedule_of
+from redbolt._services.keywords import OnceKeywords
 from redbolt._services.names.naming import LockName
 from redbolt.errors import quoted
 

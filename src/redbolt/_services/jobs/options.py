@@ -7,8 +7,8 @@ from typing import Any, Final
 
 from redbolt._base.arguments import check_bool, seconds
 from redbolt._base.log import warn_once
-from redbolt._locks.keywords import LeaderKeywords, OnceKeywords
 from redbolt._locks.redis.profile.options import MAX_HANDOFFS
+from redbolt._services.keywords import LeaderKeywords, OnceKeywords
 
 __all__ = [
     "LEADER_INHERITED_OPTIONS", "ONCE_INHERITED_OPTIONS", "leader_options", "locked_options", "once_options",

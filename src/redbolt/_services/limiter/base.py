@@ -12,7 +12,6 @@ from redbolt._base.arguments import Seconds, format_seconds
 from redbolt._base.clock import now_ns
 from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._locks.keywords import RateLimiterKeywords
 from redbolt._locks.redis.types.lock import Lock
 from redbolt._redis.clients.node import NodeLike
 from redbolt._redis.engine import is_slot_engine
@@ -21,6 +20,7 @@ from redbolt._redis.engine.drivers import Operation, Sender, request_from, run, 
 from redbolt._redis.protocol.commands import RATE_LIMIT
 from redbolt._redis.protocol.keys import check_braces
 from redbolt._redis.protocol.quorum import GRANTED
+from redbolt._services.keywords import RateLimiterKeywords
 from redbolt._services.limiter.admission import Admission
 from redbolt._services.limiter.limits import Limit, check_name
 from redbolt._services.limiter.names import name_builder

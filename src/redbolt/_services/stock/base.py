@@ -9,9 +9,9 @@ from redbolt._base.arguments import Seconds, _encoded
 from redbolt._base.connected import Connected, prefix_for, warn_of_ignored_defaults, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.holders.labels import call_site_label
-from redbolt._locks.keywords import StockLockKeywords
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._redis.clients.node import NodeLike
+from redbolt._services.keywords import StockLockKeywords
 from redbolt._services.scripts.base import ScriptBase
 from redbolt._services.stock.profile import StockProfile, StockSettings, new_profile
 

@@ -14,12 +14,12 @@ from functools import partial
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, cast
 
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
 from redbolt._locks.holders.open_transaction import held_until_commit
 from redbolt._locks.holders.units_of_work import note_transaction_lease
 from redbolt._locks.redis.base.asyncio import AsyncLock
 from redbolt._locks.redis.base.sync import SyncLock
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._locks.redis.operations.acquire import raise_timeout, would_wait_for_itself
 from redbolt._locks.redis.operations.leases import undo
 from redbolt._redis.engine.drivers import run

@@ -25,7 +25,7 @@ from sqlalchemy.orm import Session
 
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.call_drivers import CallGenerator
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.leases import undo
 from redbolt._services.until_commit.commits import await_result
 from redbolt._services.until_commit.connection_reservation import Reservation, has_ended

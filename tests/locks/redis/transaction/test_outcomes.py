@@ -9,7 +9,7 @@ import pytest
 
 from redbolt import ReleaseUnconfirmed, SetupError
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import State
+from redbolt._locks.redis.lease.lease import State
 from redbolt._locks.redis.transaction import commit
 from redbolt._locks.redis.transaction.commit import IN_DOUBT, NOT_WRITTEN, WRITTEN, proven_state
 from redbolt._redis.engine.drivers import Sleep

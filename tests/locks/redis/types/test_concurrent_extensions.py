@@ -15,7 +15,7 @@ import redis
 import redbolt
 import redbolt.asyncio
 from redbolt import LockNotOwned, NodesUnavailable
-from redbolt._locks.holders.lease import Lease, State
+from redbolt._locks.redis.lease.lease import Lease, State
 from redbolt._locks.redis.operations import extend as extending
 from redbolt._locks.redis.operations import write_order
 from redbolt.compat.redis_py import Lock as CompatLock

@@ -12,7 +12,7 @@ import pytest
 
 import redbolt
 from redbolt import LockError, LockLost, LockNotOwned
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from tests.support.actors import Actors, each_api
 from tests.support.all_nodes import run_on_all
 from tests.support.clients import SLACK, eventually, raw

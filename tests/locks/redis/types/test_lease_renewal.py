@@ -18,7 +18,7 @@ import pytest
 import redbolt
 from redbolt import LockLost, NodesUnavailable, ReleaseUnconfirmed
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.protocol.commands import (
     ACQUIRE,
     COMMANDS,

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import redbolt
-from redbolt._locks.holders.lease import State
+from redbolt._locks.redis.lease.lease import State
 from tests.support.clients import eventually
 
 

@@ -16,8 +16,8 @@ import pytest
 
 from redbolt import LockLost, NodesUnavailable
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders import loss_notifier as losses
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease import loss_notifier as losses
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors, each_api, each_api_and_loop
 from tests.support.all_nodes import run_on_all

@@ -20,7 +20,7 @@ HOUR = 3600
 
 @pytest.fixture(autouse=True)
 def without_periodic_checks(monkeypatch):
-    monkeypatch.setattr("redbolt._locks.holders.lease._POLL_INTERVAL_NS", HOUR * 10**9)
+    monkeypatch.setattr("redbolt._locks.redis.lease.loss._POLL_INTERVAL_NS", HOUR * 10**9)
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from redbolt._locks.holders.blocks import (
 )
 from redbolt._locks.holders.child_tasks import acquire_numbers, assign_acquire_number
 from redbolt._locks.holders.generators import GeneratorStep
-from redbolt._locks.holders.tasks import calling_task, resolve_caller
+from redbolt._locks.holders.tasks import calling_task
 from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
 from redbolt._locks.holders.with_statements import watched_exit
 from redbolt._locks.redis.base.asyncio import AsyncLock
@@ -18,6 +18,7 @@ from redbolt._locks.redis.base.resumed import resume_options
 from redbolt._locks.redis.operations.async_steps import acquire_lease
 from redbolt._locks.redis.operations.leases import hold_in_generator, undo
 from redbolt._locks.redis.operations.resume import raise_not_resumed
+from redbolt._locks.redis.operations.senders import resolve_caller
 from redbolt._redis.engine.drivers import run_async
 
 __all__ = ["AsyncResumed"]

@@ -13,15 +13,11 @@ from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_i
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.retry import Retry
 from redbolt._base.signatures import NOT_GIVEN, NoOptions, allows_missing_arguments, constructor_of
-from redbolt._locks.holders import fields
+from redbolt._locks.holders import block_fields
 from redbolt._locks.holders.blocks import Block, forget_block, hide_lease, release_block, unhide_lease
 from redbolt._locks.holders.call_drivers import CallGenerator
 from redbolt._locks.holders.callers import Caller, ReentryName
-from redbolt._locks.holders.lease import Lease, Loss, Terms
-from redbolt._locks.holders.loss_messages import explain_loss
-from redbolt._locks.holders.loss_notifier import OnLost
-from redbolt._locks.holders.reports import report_loss
-from redbolt._locks.keywords import EngineName, WaitingMethod
+from redbolt._locks.holders.loss import Loss
 from redbolt._locks.redis.base.attributes import (
     LocalToken,
     client_argument,
@@ -29,10 +25,16 @@ from redbolt._locks.redis.base.attributes import (
     set_attribute,
     unexpected_keyword_error,
 )
+from redbolt._locks.redis.keywords import EngineName, WaitingMethod
+from redbolt._locks.redis.lease.holds import Terms
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
+from redbolt._locks.redis.lease.loss_notifier import OnLost
 from redbolt._locks.redis.operations import steps
 from redbolt._locks.redis.operations.fence import pack_fence_increment
 from redbolt._locks.redis.operations.leases import guard_remaining_lease
 from redbolt._locks.redis.operations.ownership import lease_of_caller, lease_of_other_caller
+from redbolt._locks.redis.operations.reports import report_loss
 from redbolt._locks.redis.operations.steps_protocol import LockSteps
 from redbolt._locks.redis.operations.transfer import hand_over
 from redbolt._locks.redis.profile import native
@@ -79,7 +81,7 @@ def _steps_for(profile: Profile, layout: type[Layout]) -> LockSteps:
 
     The return type makes mypy check that the `steps` module implements `LockSteps`.
     """
-    if profile.engine_kind == "native" and fields.USES_NATIVE_FIELDS:
+    if profile.engine_kind == "native" and block_fields.USES_NATIVE_FIELDS:
         return native.steps_for(profile, layout)
     return steps
 

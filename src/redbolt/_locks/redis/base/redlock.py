@@ -24,8 +24,6 @@ from redbolt._base.connected import Connected
 from redbolt._base.durations import begins_like_a_duration
 from redbolt._base.retry import Retry
 from redbolt._base.signatures import NoOptions, constructor_of
-from redbolt._locks.holders.loss_notifier import OnLost
-from redbolt._locks.keywords import EngineName, WaitingMethod
 from redbolt._locks.redis.base.attributes import unexpected_keyword_error
 from redbolt._locks.redis.base.base import OPTIONS, LockBase, with_prefix_of
 from redbolt._locks.redis.base.redlock_styles import (
@@ -34,6 +32,8 @@ from redbolt._locks.redis.base.redlock_styles import (
     warn_in_manager_style,
     warn_in_named_style,
 )
+from redbolt._locks.redis.keywords import EngineName, WaitingMethod
+from redbolt._locks.redis.lease.loss_notifier import OnLost
 from redbolt._locks.redis.operations.by_key import KeyOperations
 from redbolt._locks.redis.profile import native
 from redbolt._locks.redis.profile.options import DRIFT_FACTOR, MAX_HANDOFFS, REDLOCK_NODE_TIMEOUT

@@ -1,27 +1,28 @@
-"""The fields of `Lease` and `Block`. The block fields are documented in `Block`.
+"""The fields of a `Lease`.
 
-The Cython implementations in ``_core/fields.pxi`` replace these classes if the native engine is the default
-when redbolt is imported. Both engines then work on the same objects. A new field goes into both files.
+The Cython class in ``_core/fields.pxi`` replaces this one if the native engine is the default when redbolt is
+imported. Both engines then work on the same objects. A new field goes into both files.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from redbolt._redis.engine.choice import choose, load
+from redbolt._locks.holders.block_fields import USES_NATIVE_FIELDS
+from redbolt._redis.engine.choice import load
 
 if TYPE_CHECKING:
     import weakref
     from collections.abc import Callable
 
     from redbolt._locks.holders.callers import Caller, ReentryName
-    from redbolt._locks.holders.lease import Hold, Lease, Terms
-    from redbolt._locks.holders.reports import EndEvent
+    from redbolt._locks.redis.lease.holds import Hold, Terms
+    from redbolt._locks.redis.lease.lease import EndEvent, Lease
     from redbolt._locks.redis.operations.lock_protocols import RedisLock
     from redbolt._locks.redis.waiting.lock_registry import LockRegistry, QueueKey
     from redbolt._redis.engine import Engine, Renewal, Votes
 
-__all__ = ["LEASE_FIELDS", "USES_NATIVE_FIELDS", "BlockFields", "LeaseFields"]
+__all__ = ["LEASE_FIELDS", "LeaseFields"]
 
 # Pickles contain these names, so they cannot change.
 LEASE_FIELDS: Final = (
@@ -108,26 +109,7 @@ class PureLeaseFields:
         self._awaited = False
 
 
-class PureBlockFields:
-    __slots__ = ("anchor", "caller", "lease", "watch")
-
-
-def _is_native_the_default() -> bool:
-    """Return whether the native engine is the default. With ``REDBOLT_ENGINE=pure``, the extension is not
-    loaded at all, so a broken build does no harm.
-    """
-    try:
-        return choose().name == "native"
-    except ImportError, ValueError:  # the error is raised again when the first lock is created
-        return False
-
-
-USES_NATIVE_FIELDS: Final = _is_native_the_default()
-"""Whether the Cython field classes are in use. The Cython acquire and release code requires them."""
-
-if TYPE_CHECKING or not USES_NATIVE_FIELDS:
+if TYPE_CHECKING or not USES_NATIVE_FIELDS:  # noqa: SIM108 - mypy needs the statement
     LeaseFields = PureLeaseFields
-    BlockFields = PureBlockFields
 else:
     LeaseFields = load("native").LeaseFields
-    BlockFields = load("native").BlockFields

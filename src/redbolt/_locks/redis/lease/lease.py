@@ -51,17 +51,17 @@ from __future__ import annotations
 
 import atexit
 import weakref
-from collections.abc import Callable, Iterator
-from enum import Enum
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbolt._base import process
-from redbolt._base.arguments import Seconds, as_seconds
-from redbolt._base.clock import NEVER, now_ns, sleep_until, wake_sleepers
+from redbolt._base.clock import NEVER, now_ns, wake_sleepers
 from redbolt._locks.holders import leak_warnings
-from redbolt._locks.holders.fields import LEASE_FIELDS, LeaseFields
 from redbolt._locks.holders.lease_protocol import StoredLease
+from redbolt._locks.redis.lease.fields import LEASE_FIELDS, LeaseFields
+from redbolt._locks.redis.lease.holds import Hold, Terms, index_of_released_hold, terms_after_adoption
+from redbolt._locks.redis.lease.loss import Lost
 from redbolt._redis.engine import Renewal, Settings, Votes, WakeEvent
 from redbolt._redis.engine.contract import GONE, HELD_TOO_LONG, RAN_OUT, UNANSWERED
 from redbolt._redis.engine.settings import Grant
@@ -69,11 +69,10 @@ from redbolt.errors import LockError
 
 if TYPE_CHECKING:
     from redbolt._locks.holders.callers import Caller
-    from redbolt._locks.holders.reports import EndEvent
     from redbolt._locks.redis.operations.lock_protocols import RedisLock
     from redbolt._locks.redis.waiting.lock_registry import QueueKey
 
-__all__ = ["Lease", "Lost", "State"]
+__all__ = ["EndEvent", "Lease", "RenewalGuard", "State", "TokenGrant"]
 
 
 _LOSS_REASONS = {
@@ -82,7 +81,6 @@ _LOSS_REASONS = {
     HELD_TOO_LONG: "it was held for as long as max_hold permits",
     RAN_OUT: "it ran out",
 }
-_POLL_INTERVAL_NS = 100_000_000  # polling interval for loss detection if the renewal cannot wake the thread
 _INHERITED_REASON = "it belongs to the parent of this process"
 
 
@@ -103,79 +101,15 @@ class State(Enum):
     """The lease expired, or its token is gone from the servers; see ``lease.lost.reason``."""
 
 
-class Terms(NamedTuple):
-    """A lock's lease settings: duration, clock drift margin, automatic renewal and maximum hold time."""
-
-    lease_ms: int
-    drift_ns: int
-    renewed: bool
-    hold_ns: int
-
-
-class _AdoptedTerms(Terms):
-    """The settings that a hold keeps when a lock with a fixed lease adopts it.
-
-    Attributes:
-        acquirer: the same settings, as the object that identifies their lock.
-        adopter: the object that identifies the adopting lock.
+class EndEvent(Enum):
+    """Whether a lease's end was reported to observers. Stored in the lease, because finalizers need it
+    too.
     """
 
-    acquirer: Terms
-    adopter: Terms
-
-
-def _acquirer_of(terms: Terms) -> Terms:
-    """Return the object that identifies the lock whose settings these are."""
-    return terms.acquirer if isinstance(terms, _AdoptedTerms) else terms
-
-
-def _terms_after_adoption(terms: Terms, adopter: Terms) -> Terms:
-    """Return the settings of an adopted hold. Only a lock that renews replaces them with its own."""
-    acquirer = _acquirer_of(terms)
-    if adopter.renewed or adopter is acquirer:
-        return adopter
-    kept = _AdoptedTerms(*acquirer)
-    kept.acquirer = acquirer
-    kept.adopter = adopter
-    return kept
-
-
-def _index_of_released_hold(holds: list[Hold], terms: Terms) -> int:
-    """Return which hold a release through the lock with these settings ends.
-
-    That is the latest hold with its settings, or else the latest that it adopted, or else the last.
-    """
-    latest_first = list(enumerate(holds))[::-1]
-    for index, hold in latest_first:
-        if _acquirer_of(hold.terms) is terms:
-            return index
-    for index, hold in latest_first:
-        if isinstance(hold.terms, _AdoptedTerms) and hold.terms.adopter is terms:
-            return index
-    return len(holds) - 1
-
-
-class Hold(NamedTuple):
-    """One nesting level of a reentrant lock.
-
-    Attributes:
-        terms: the lease settings of this acquisition.
-        until_ns: the ``max_hold`` deadline.
-        extended_ns: the time until which the holder extended the lease.
-        on_lost: a loss callback, called in addition to `Lease.on_lost`.
-        is_local: whether the hold is counted only in this process (``confirm_reentry=False``).
-    """
-
-    terms: Terms
-    until_ns: int
-    extended_ns: int = 0
-    on_lost: Callable[[Lease, str], object] | None = None
-    is_local: bool = False
-
-    @classmethod
-    def of(cls, terms: Terms) -> Hold:
-        """Return a hold that begins at the current time."""
-        return cls(terms, NEVER if terms.hold_ns == NEVER else now_ns() + terms.hold_ns)
+    DUE = auto()
+    """The acquire was reported, but the end has not been reported yet."""
+    SENT = auto()
+    """The end was already reported, because the holder saw the loss, or gave up after an interrupt."""
 
 
 class TokenGrant(Grant, Protocol):
@@ -209,7 +143,7 @@ class Lease(LeaseFields, StoredLease):
         fence: the fencing token, if the lock was created with ``fence=True``; else None.
     """
 
-    __slots__ = ("__weakref__",)  # add new fields to `redbolt._locks.holders.fields`
+    __slots__ = ("__weakref__",)  # add new fields to `redbolt._locks.redis.lease.fields`
 
     def __init__(
         self,
@@ -400,7 +334,7 @@ class Lease(LeaseFields, StoredLease):
         if holds and holds[-1].terms is terms:
             self.holds = holds[:-1]
             return holds[-1]
-        ended = _index_of_released_hold(holds, terms)
+        ended = index_of_released_hold(holds, terms)
         self.holds = holds[:ended] + holds[ended + 1 :]
         return holds[ended] if holds else None
 
@@ -790,75 +724,9 @@ class Lease(LeaseFields, StoredLease):
         """Assign the reentrant holds to the adopting lock, which has these terms."""
         if self.holds:
             self.holds = [
-                hold._replace(terms=_terms_after_adoption(hold.terms, terms), until_ns=until_ns)
+                hold._replace(terms=terms_after_adoption(hold.terms, terms), until_ns=until_ns)
                 for hold in self.holds
             ]
-
-
-class Loss:
-    """Reports whether a lease was lost. The object is true only after a loss.
-
-    A lease is lost if, before its release, it expires, cannot be renewed, or its token disappears from the
-    servers.
-    """
-
-    __slots__ = ("_lease",)
-
-    def __init__(self, lease: Lease | None) -> None:
-        self._lease = lease
-
-    def __repr__(self) -> str:
-        return f"<Lost: {self.reason or 'no'}>"
-
-    def __bool__(self) -> bool:
-        return self.is_set()
-
-    @property
-    def reason(self) -> str:
-        """The reason for the loss; empty if the lease is not lost."""
-        return "" if self._lease is None else self._lease.lost_reason
-
-    def is_set(self) -> bool:
-        """Return whether the lease is lost. No request is sent to a server."""
-        return bool(self.reason)
-
-    def _expiry_ns(self) -> int | None:
-        """Return the time at which the lease expires unless renewed; None if it was released."""
-        lease = self._lease
-        return lease.valid_until_ns if lease is not None and lease.is_claimed() else None
-
-    def _wake_times(self, timeout: Seconds | None) -> Iterator[int]:
-        """Yield the deadline for each check, until the lease is lost or released or the timeout expires."""
-        until_ns = NEVER if timeout is None else now_ns() + int(as_seconds(timeout, "timeout") * 1e9)
-        while not self.is_set() and (expiry_ns := self._expiry_ns()) is not None and now_ns() < until_ns:
-            yield min(until_ns, expiry_ns)
-
-
-class Lost(Loss):
-    """Reports whether a lease was lost, and lets a thread wait for the loss."""
-
-    __slots__ = ()
-
-    def wait(self, timeout: Seconds | None = None) -> bool:
-        """Block until the lease is lost or released, or the timeout expires.
-
-        Args:
-            timeout: seconds; None (the default) to wait without a limit.
-
-        Returns:
-            True if the lease is lost, False if it was released or the timeout expired.
-        """
-        lease = self._lease
-        for end_ns in self._wake_times(timeout):
-            assert lease is not None
-            lease.expect()
-            has_changed = partial(lease.ends_before, end_ns)
-            renewal = lease.renewal
-            if renewal is None:
-                sleep_until(end_ns, unless=has_changed)
-            elif not renewal.wait(end_ns, has_changed):
-                sleep_until(min(end_ns, now_ns() + _POLL_INTERVAL_NS), unless=has_changed)
-        return self.is_set()
 
 
 class RenewalGuard:

@@ -1,30 +1,18 @@
-"""Builds the messages for lost locks. They are also logged, because the program may swallow the exception."""
+"""Builds the messages for lost leases."""
 
 from __future__ import annotations
 
-import logging
-from typing import TYPE_CHECKING, Final
-from weakref import WeakSet
+from typing import TYPE_CHECKING
 
 from redbolt._base.arguments import format_seconds
 from redbolt._base.clock import now_ns
+from redbolt._locks.holders.loss import log_loss
 from redbolt.errors import quoted
 
 if TYPE_CHECKING:
-    from redbolt._locks.holders.lease import Lease
+    from redbolt._locks.redis.lease.lease import Lease
 
-__all__ = ["explain_loss", "log_loss", "missing_token_reason"]
-
-_log: Final = logging.getLogger("redbolt.lost")
-_logged: Final[WeakSet[object]] = WeakSet()
-
-
-def log_loss(acquisition: object, message: str) -> str:
-    """Log a lost-lock message at most once per acquisition, and return the message."""
-    if acquisition not in _logged:
-        _logged.add(acquisition)
-        _log.warning("LockLost: %s", message)
-    return message
+__all__ = ["explain_loss", "missing_token_reason"]
 
 
 def explain_loss(lease: Lease, message: str) -> str:

@@ -7,7 +7,6 @@ The watchdog that detects a loss may be a C thread that cannot call Python, so i
 from __future__ import annotations
 
 import atexit
-import logging
 import weakref
 from collections.abc import Callable
 from typing import Final
@@ -15,8 +14,9 @@ from typing import Final
 from redbolt._base import process
 from redbolt._base.background import OnDemandThread
 from redbolt._base.clock import now_ns, on_offset, wake_sleepers
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.holders.loss import log_callback_error
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._redis.engine import Engine, WakeEvent
 from redbolt.errors import quoted
 
@@ -26,8 +26,6 @@ OnLost = Callable[[Lease, str], object]
 
 _IDLE_CHECK_INTERVAL_NS: Final = 1_000_000_000  # how often the thread checks whether it is still needed
 _JOIN_TIMEOUT_S: Final = 0.2  # the maximum wait for a running callback at interpreter exit
-
-_log = logging.getLogger("redbolt")
 
 
 class LossNotifier:
@@ -96,8 +94,8 @@ class LossNotifier:
             for on_lost in sorted(listeners, key=lambda listener: listener is not _wake_sleepers):
                 try:
                     on_lost(lease, reason)
-                except BaseException:
-                    _log.exception("the on_lost callback of lock %s has failed", quoted(lease.key))
+                except BaseException as error:
+                    log_callback_error(lease.key, error)
             explain_loss(lease, f"lock {quoted(lease.key)} was lost: {reason}")
 
     def end(self) -> None:

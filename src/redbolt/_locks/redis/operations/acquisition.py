@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.profile.options import AcquireOptions
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands

@@ -5,13 +5,14 @@ from __future__ import annotations
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.generators import drop_holds_if_released, holds_by_lease
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._locks.holders.reports import report_failure
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.acquire import acquire
 from redbolt._locks.redis.operations.acquisition import Acquisition
 from redbolt._locks.redis.operations.leases import interrupt_release
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.operations.reports import ReleaseReport, report_acquire
 from redbolt._locks.redis.operations.unconfirmed import send_release
 from redbolt._locks.redis.profile.options import AcquireOptions
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands

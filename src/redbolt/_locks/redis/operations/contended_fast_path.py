@@ -17,7 +17,7 @@ from time import time
 from typing import Final
 
 from redbolt._base.clock import NEVER, now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.acquisition import Acquisition
 from redbolt._locks.redis.operations.late_grants import hold_if_valid
 from redbolt._locks.redis.operations.leases import label_of

@@ -8,8 +8,8 @@ from contextlib import suppress
 from redbolt._base.arguments import Seconds, check_bool, milliseconds
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.callers import Caller
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss, missing_token_reason
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss, missing_token_reason
 from redbolt._locks.redis.operations import replication
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.ownership import (

@@ -18,8 +18,8 @@ import time
 from typing import Final, cast
 
 from redbolt._base.log import warn_once
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._redis.engine import Votes
 from redbolt._redis.engine.drivers import FENCE_COMMAND_COUNT, LockSpec, Operation, Request, Sender
 from redbolt._redis.engine.outcomes import unavailable_error

@@ -10,7 +10,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.wait_for_renewal import wait_for_renewal
 from redbolt._locks.redis.waiting.queue import Queue
 from redbolt._locks.redis.waiting.waiter import Waiter

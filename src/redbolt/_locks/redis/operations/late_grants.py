@@ -6,7 +6,7 @@ That happens if an event loop is blocked, or a process is stopped. Somebody else
 from __future__ import annotations
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import leases
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._redis.engine import Votes

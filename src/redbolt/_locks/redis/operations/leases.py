@@ -26,12 +26,13 @@ from redbolt._locks.holders.callers import (
 )
 from redbolt._locks.holders.generators import GeneratorStep, is_held_by_generator
 from redbolt._locks.holders.labels import call_site_label
-from redbolt._locks.holders.lease import Hold, Lease, RenewalGuard, Terms
-from redbolt._locks.holders.loss_notifier import OnLost, loss_notifier_for
 from redbolt._locks.holders.permits import permits_mutex
-from redbolt._locks.holders.reports import report_interrupt
+from redbolt._locks.redis.lease.holds import Hold, Terms
+from redbolt._locks.redis.lease.lease import Lease, RenewalGuard
+from redbolt._locks.redis.lease.loss_notifier import OnLost, loss_notifier_for
 from redbolt._locks.redis.operations.fence import fencing_number_of, pack_fence_increment
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.reports import report_interrupt
 from redbolt._locks.redis.operations.steps_protocol import AttemptArguments
 from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
 from redbolt._locks.redis.waiting.queue import Queue
@@ -95,7 +96,7 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, belongs_to_block: b
 
 
 # Cython implementation: `new_block` in _core/steps.pxi.
-def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block, Lease]:
+def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block[Lease], Lease]:
     """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
     # Build the token label here, where the stack walk is shortest.
@@ -437,7 +438,7 @@ def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None
 
 
 # Cython implementation: `begin_block` in _core/steps.pxi.
-def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
+def begin_block(lock: RedisLock, block: Block[Lease], lease: Lease | None) -> None:
     """Open a block that owns ``lease``, or the caller's current lease if another call has acquired the
     lock.
     """
@@ -447,7 +448,7 @@ def begin_block(lock: RedisLock, block: Block, lease: Lease | None) -> None:
 
 
 # Cython implementation: `end_sole_block` in _core/steps.pxi.
-def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block | None:
+def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block[Lease] | None:
     """End and return the only open block of a lock, if it is the caller's and its lease is still valid.
 
     Return None, and change nothing, if the block has to be found by its anchor, or has more to release or to

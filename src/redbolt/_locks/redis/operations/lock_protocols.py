@@ -8,8 +8,10 @@ from typing import ClassVar, Protocol
 from redbolt._base.arguments import Seconds
 from redbolt._base.retry import Retry
 from redbolt._locks.holders.callers import Caller, OwnableLock
-from redbolt._locks.holders.lease import Lease, Loss, Terms
-from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.holders.loss import Loss
+from redbolt._locks.redis.lease.holds import Terms
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_notifier import OnLost
 from redbolt._locks.redis.operations.steps_protocol import LockSteps
 from redbolt._locks.redis.profile.layout import Layout
 from redbolt._locks.redis.profile.options import AcquireOptions
@@ -22,7 +24,7 @@ from redbolt._redis.engine.drivers import LockSpec
 __all__ = ["BlockingLock", "RedisLock"]
 
 
-class RedisLock(OwnableLock, Protocol):
+class RedisLock(OwnableLock[Lease], Protocol):
     """A lock on Redis, for threads or for tasks.
 
     Attributes:

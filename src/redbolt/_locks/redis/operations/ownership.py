@@ -6,9 +6,10 @@ from collections.abc import Callable
 from operator import attrgetter
 
 from redbolt._locks.holders.callers import Caller, lease_of
-from redbolt._locks.holders.lease import Lease
 from redbolt._locks.holders.permits import next_permit
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.senders import sender_for
 from redbolt._redis.engine.drivers import Operation, RunNested, Sender
 
 __all__ = [
@@ -108,7 +109,7 @@ def uses_other_engine(lock: RedisLock, lease: Lease, sender: Sender) -> bool:
     """Return whether the holder has acquired this reentrant lock through another engine for the
     same servers.
     """
-    return lease._engine is not lock._lock_engine and sender is not lease._caller.sender(lease._engine)
+    return lease._engine is not lock._lock_engine and sender is not sender_for(lease._caller, lease._engine)
 
 
 def run_on_lease_engine[T](
@@ -117,6 +118,6 @@ def run_on_lease_engine[T](
     """Run ``operation(lock, sender, lease, *arguments)`` on the engine that acquired the lease. A token's
     commands are ordered only within one engine, and the lease's bitmasks use that engine's node order.
     """
-    sender = lease._caller.sender(lease._engine)
+    sender = sender_for(lease._caller, lease._engine)
     result: T = yield RunNested(sender, operation(lock, sender, lease, *arguments))
     return result

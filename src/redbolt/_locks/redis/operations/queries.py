@@ -9,12 +9,12 @@ from functools import partial
 from redbolt._base.tokens import read_label
 from redbolt._locks.holders.callers import Caller
 from redbolt._locks.holders.labels import Holder
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss, missing_token_reason
 from redbolt._locks.holders.release_reminder import add_release_reminder
-from redbolt._locks.holders.reports import report_loss
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss, missing_token_reason
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.ownership import lease_of_caller, run_on_lease_engine, uses_other_engine
+from redbolt._locks.redis.operations.reports import report_loss
 from redbolt._locks.redis.operations.unconfirmed import wait_for_releases
 from redbolt._redis.engine import Votes
 from redbolt._redis.engine.drivers import LockSpec, Operation, Request, Sender

@@ -15,12 +15,13 @@ from typing import Any, Final
 
 from redbolt._base.clock import now_ns
 from redbolt._base.retry import Retry
-from redbolt._locks.holders.lease import Hold, Lease, Terms
-from redbolt._locks.holders.loss_messages import explain_loss
-from redbolt._locks.holders.reports import report_loss
+from redbolt._locks.redis.lease.holds import Hold, Terms
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._locks.redis.operations import leases, replication
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.ownership import run_on_lease_engine, uses_other_engine
+from redbolt._locks.redis.operations.reports import report_loss
 from redbolt._locks.redis.operations.restore import restore_lease
 from redbolt._locks.redis.operations.restore_throttle import (
     can_await_all,

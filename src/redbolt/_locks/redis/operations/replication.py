@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from redbolt._base.clock import now_ns
 from redbolt._base.log import warn_once
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._redis.clients.replicated_node import has_required_replicas, replicas_of
 from redbolt._redis.engine import Engine

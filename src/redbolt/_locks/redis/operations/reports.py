@@ -3,41 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from redbolt._base.clock import now_ns
-from redbolt._base.events import CountedWait, Source, What, is_notifying, report, report_span
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._base.events import CountedWait, Source, What, is_notifying, report
+from redbolt._locks.holders.reports import outcome_of_release
+from redbolt._locks.redis.lease.lease import EndEvent, Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
+from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._redis.engine import Renewal
 from redbolt._redis.engine.drivers import Operation
-from redbolt.errors import LockError, LockLost, LockTimeout, NodesUnavailable, SetupError, TransactionError
+from redbolt.errors import LockError
 
-if TYPE_CHECKING:
-    from redbolt._locks.redis.operations.lock_protocols import RedisLock
-
-__all__ = [
-    "EndEvent",
-    "ReleaseReport",
-    "count_as_waiting",
-    "outcome_of_release",
-    "report_acquire",
-    "report_failure",
-    "report_interrupt",
-    "report_loss",
-]
-
-
-class EndEvent(Enum):
-    """Whether a lease's end was reported to observers. Stored in the lease, because finalizers need it
-    too.
-    """
-
-    DUE = auto()
-    """The acquire was reported, but the end has not been reported yet."""
-    SENT = auto()
-    """The end was already reported, because the holder saw the loss, or gave up after an interrupt."""
+__all__ = ["ReleaseReport", "count_as_waiting", "report_acquire", "report_interrupt", "report_loss"]
 
 
 def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) -> None:
@@ -45,16 +23,6 @@ def report_acquire(lock: Source, lease: Lease, acquired: bool, began_ns: int) ->
     ended_ns = now_ns()
     lease._note_acquired(ended_ns, EndEvent.DUE if acquired and lease.value else None)
     report("acquired" if acquired else "refused", lock, began_ns, ended_ns=ended_ns)
-
-
-def report_failure(lock: Source, error: BaseException, began_ns: int) -> None:
-    """Report the error of an acquire."""
-    if isinstance(error, LockTimeout):
-        report("refused", lock, began_ns)
-    elif isinstance(error, (NodesUnavailable, SetupError)):
-        report("failed", lock, began_ns, 0, error)
-    else:
-        report_span(lock, began_ns, error)
 
 
 def report_interrupt(lock: Source, lease: Lease, has_expired: bool = False) -> None:
@@ -145,12 +113,3 @@ class ReleaseReport:
             raise
         self.ended()
         return result
-
-
-def outcome_of_release(error: BaseException | None) -> What:
-    """Return the event type for a release or commit. A `TransactionError` counts as "released", because a
-    transaction releases its lock even if its writes are rejected.
-    """
-    if not isinstance(error, LockError) or isinstance(error, TransactionError):
-        return "released"
-    return "lost" if isinstance(error, LockLost) else "failed"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.profile.layout import CommandCall
 from redbolt._redis.engine import Settings, Votes

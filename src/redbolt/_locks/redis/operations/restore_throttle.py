@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.engine.drivers import LockSpec, Sender
 from redbolt._redis.engine.registry import on_close
 from redbolt._redis.protocol.timeouts import max_timeout_ns

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.late_grants import hold_if_valid
 from redbolt._locks.redis.operations.leases import label_of
 from redbolt._locks.redis.operations.lock_protocols import RedisLock

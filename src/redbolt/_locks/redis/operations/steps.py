@@ -18,9 +18,9 @@ from redbolt._base.process import check_process
 from redbolt._base.tokens import new_token
 from redbolt._locks.holders.blocks import Block, forget_block
 from redbolt._locks.holders.callers import calling_thread, lease_of
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.reports import ReleaseReport, report_acquire, report_failure
+from redbolt._locks.holders.reports import report_failure
 from redbolt._locks.holders.with_statements import exit_of_statement, watch_block
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.acquire import acquire
 from redbolt._locks.redis.operations.acquisition import Acquisition
 from redbolt._locks.redis.operations.leases import (
@@ -41,6 +41,7 @@ from redbolt._locks.redis.operations.leases import (
 )
 from redbolt._locks.redis.operations.lock_protocols import BlockingLock, RedisLock
 from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.operations.reports import ReleaseReport, report_acquire
 from redbolt._locks.redis.operations.unconfirmed import send_release
 from redbolt._locks.redis.profile.options import AcquireOptions
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands
@@ -97,7 +98,7 @@ def may_be_in_generator() -> bool:
 
 
 # Cython implementation: `enter` in _core/steps.pxi.
-def enter(lock: BlockingLock, block: Block, lease: Lease, original: object) -> bool:
+def enter(lock: BlockingLock, block: Block[Lease], lease: Lease, original: object) -> bool:
     """Acquire a lock for a ``with`` statement, and register the block. If the lock's ``acquire`` has been
     overridden, so that it differs from ``original``, call the override.
     """

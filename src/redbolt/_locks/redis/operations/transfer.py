@@ -5,9 +5,10 @@ from __future__ import annotations
 from redbolt._base.clock import NEVER
 from redbolt._locks.holders.callers import Caller, lease_of
 from redbolt._locks.holders.generators import drop_holds_if_released
-from redbolt._locks.holders.lease import Hold, Lease
-from redbolt._locks.holders.loss_messages import explain_loss
-from redbolt._locks.holders.loss_notifier import loss_notifier_for
+from redbolt._locks.redis.lease.holds import Hold
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
+from redbolt._locks.redis.lease.loss_notifier import loss_notifier_for
 from redbolt._locks.redis.operations import leases, replication
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.ownership import lease_of_caller, require_lease

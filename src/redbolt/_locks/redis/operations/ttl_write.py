@@ -27,9 +27,10 @@ from __future__ import annotations
 import logging
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import replication
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.senders import sender_for
 from redbolt._locks.redis.operations.write_order import Writer
 from redbolt._redis.engine import Votes
 from redbolt._redis.engine.drivers import Operation, Request, RunNested, Sender, request_from
@@ -111,7 +112,7 @@ def _confirm_with_own_replicas(
     if not replication.needs_own_replicas(lock._lock_engine, lease._engine):
         return granted.votes
 
-    sender = lease._caller.sender(lock._lock_engine)
+    sender = sender_for(lease._caller, lock._lock_engine)
     command, args = lock._lock_layout.extend(lease, length_ms, False)
     repeat = granted._replace(votes=sender.votes(), command=command, args=args)
     yield RunNested(sender, _send(repeat))

@@ -21,8 +21,8 @@ from redbolt._base import events, process
 from redbolt._base.background import OnDemandThread, real_lock
 from redbolt._base.clock import now_ns
 from redbolt._base.snapshots import snapshot
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import log_loss
+from redbolt._locks.holders.loss import log_loss
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations import leases
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._redis.engine.drivers import Operation, Sender, Sleep

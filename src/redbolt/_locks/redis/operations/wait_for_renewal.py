@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.engine.drivers import Operation, Sleep
 
 __all__ = ["wait_for_renewal"]

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import weakref
     from asyncio import AbstractEventLoop
 
-    from redbolt._locks.holders.lease import Lease
+    from redbolt._locks.redis.lease.lease import Lease
 
 __all__ = [
     "QUEUED_BEHIND",

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import ClassVar
 
-from redbolt._locks.holders.lease import Lease, Terms
+from redbolt._locks.redis.lease.holds import Terms
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.clients.node import Node
 from redbolt._redis.engine import Settings, Votes
 from redbolt._redis.protocol.commands import (

@@ -20,8 +20,8 @@ from redbolt._base.arguments import (
 )
 from redbolt._base.clock import NEVER
 from redbolt._base.retry import Retry
-from redbolt._locks.holders.lease import Terms
-from redbolt._locks.holders.loss_notifier import OnLost
+from redbolt._locks.redis.lease.holds import Terms
+from redbolt._locks.redis.lease.loss_notifier import OnLost
 from redbolt._locks.redis.waiting.key_watch import WAIT_METHODS
 from redbolt._locks.redis.waiting.turn_limits import MAX_HANDOFFS
 from redbolt._redis.clients.node import Node

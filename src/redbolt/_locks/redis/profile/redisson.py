@@ -6,7 +6,7 @@ from typing import ClassVar, Final
 
 from redbolt._base import process
 from redbolt._base.tokens import client_id, read_client_id
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.profile.layout import CommandCall, Layout
 from redbolt._redis.clients.node import Node
 from redbolt._redis.engine import on_close, on_idle

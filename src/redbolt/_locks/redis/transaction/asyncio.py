@@ -16,11 +16,12 @@ from redbolt._locks.holders.generators import (
     holds_by_lease,
     is_used_by_generator,
 )
-from redbolt._locks.holders.tasks import calling_task, resolve_caller
+from redbolt._locks.holders.tasks import calling_task
 from redbolt._locks.holders.with_statements import exit_of_statement, watch_statement, watched_exit
 from redbolt._locks.redis.operations.acquire import raise_timeout
 from redbolt._locks.redis.operations.async_steps import acquire_lease, send_first_attempt
 from redbolt._locks.redis.operations.leases import hold_in_generator
+from redbolt._locks.redis.operations.senders import resolve_caller
 from redbolt._locks.redis.transaction.block import BlockTransaction
 from redbolt._locks.redis.transaction.call import TransactionCall, WaitingTransaction
 from redbolt._locks.redis.transaction.keys import Field, Key, Member

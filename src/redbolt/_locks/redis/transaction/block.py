@@ -8,10 +8,10 @@ from typing import Any
 from redbolt._base import events
 from redbolt._locks.holders.blocks import Block
 from redbolt._locks.holders.callers import Caller
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.reports import ReleaseReport
 from redbolt._locks.holders.unentered_warning import NO_WARNING, WarnsIfUnentered
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
+from redbolt._locks.redis.operations.reports import ReleaseReport
 from redbolt._locks.redis.transaction.commit import Commit
 from redbolt._locks.redis.transaction.keys import Key
 from redbolt._locks.redis.transaction.lifecycle import HeldLocks
@@ -27,7 +27,7 @@ class BlockTransaction[Text: bytes | str = Any](Transaction[Text], WarnsIfUnente
     """The enter and exit steps for threads and tasks. If any step raises, the caller must call `_abort`."""
 
     _locks: HeldLocks
-    _blocks: list[tuple[RedisLock, Block]] | None = None
+    _blocks: list[tuple[RedisLock, Block[Lease]]] | None = None
     _commit: Commit | None = None
     _retry_until_ns = 0  # retry an unanswered commit at least until this time; see `Commit.resolve`
     _loss_text = ""  # replaces `Commit.loss_text`

@@ -14,8 +14,8 @@ from enum import Enum
 from typing import Final
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._locks.redis.transaction.replies import Reply, decode_receipt
 from redbolt._locks.redis.transaction.script import Script
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands

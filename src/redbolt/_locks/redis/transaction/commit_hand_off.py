@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.transaction.commands import CommandArguments
 from redbolt._locks.redis.waiting.queue import Queue
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands, Waiter

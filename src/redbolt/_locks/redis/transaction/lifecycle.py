@@ -13,9 +13,8 @@ from redbolt._base import process
 from redbolt._base.clock import now_ns
 from redbolt._base.tokens import fresh_token, on_discard
 from redbolt._locks.holders.callers import Caller, store_lease
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
-from redbolt._locks.holders.reports import report_interrupt
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._locks.redis.operations.leases import (
     lease_acquired_since,
     undo,
@@ -24,6 +23,7 @@ from redbolt._locks.redis.operations.leases import (
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._locks.redis.operations.ownership import is_held_by
 from redbolt._locks.redis.operations.release import release
+from redbolt._locks.redis.operations.reports import report_interrupt
 from redbolt._locks.redis.transaction.call import TransactionCall
 from redbolt._locks.redis.transaction.changes import Changes
 from redbolt._locks.redis.transaction.commands import (

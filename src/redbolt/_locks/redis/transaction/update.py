@@ -25,10 +25,11 @@ from typing import Any, Final
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.callers import Caller
-from redbolt._locks.holders.reports import ReleaseReport, outcome_of_release, report_acquire, report_failure
+from redbolt._locks.holders.reports import outcome_of_release, report_failure
 from redbolt._locks.redis.operations.acquire import acquire, raise_timeout
 from redbolt._locks.redis.operations.acquisition import Acquisition
 from redbolt._locks.redis.operations.leases import queue_of
+from redbolt._locks.redis.operations.reports import ReleaseReport, report_acquire
 from redbolt._locks.redis.transaction.batch import NOT_PLAIN_FUNCTION_MESSAGE, Batch, Run
 from redbolt._locks.redis.transaction.call import TransactionCall, WaitingTransaction
 from redbolt._locks.redis.transaction.commands import MAX_KEYS, Data, Item

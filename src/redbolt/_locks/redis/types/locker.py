@@ -19,7 +19,7 @@ from redbolt._base.connected import Connected, prefix_for, warn_of_ignored_defau
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.retry import Retry
 from redbolt._base.signatures import constructor_of
-from redbolt._locks.keywords import EngineName
+from redbolt._locks.redis.keywords import EngineName
 from redbolt._locks.redis.operations.by_key import KeyOperations, acquire_key_in_thread
 from redbolt._locks.redis.profile.options import (
     DRIFT_FACTOR,

@@ -14,11 +14,12 @@ from redbolt._locks.holders.callers import Caller
 from redbolt._locks.holders.generators import GeneratorStep
 from redbolt._locks.holders.multi import WaitLimits
 from redbolt._locks.holders.multi_blocks import begin_blocks, end_blocks
-from redbolt._locks.holders.tasks import caller_for, calling_task, holding_task, resolve_caller
+from redbolt._locks.holders.tasks import caller_for, calling_task, holding_task
 from redbolt._locks.holders.with_statements import exit_of_statement, watched_exit
 from redbolt._locks.redis.base.asyncio import AsyncLock
 from redbolt._locks.redis.base.transactions import AsyncTransactions
 from redbolt._locks.redis.operations.leases import hold_in_generator
+from redbolt._locks.redis.operations.senders import resolve_caller
 from redbolt._locks.redis.types.multi_atomic import acquire_atomically, release_atomically
 from redbolt._locks.redis.types.multi_base import MultiBase
 from redbolt._redis.engine.drivers import run_async

@@ -19,15 +19,15 @@ from operator import attrgetter
 from redbolt._base import events
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders.callers import Caller
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.holders.loss_messages import explain_loss
 from redbolt._locks.holders.release_outcome import Outcome, ReleaseEvidence, classify_release
-from redbolt._locks.holders.reports import ReleaseReport, report_acquire
 from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.loss_messages import explain_loss
 from redbolt._locks.redis.operations.extend import restart_after_stall
 from redbolt._locks.redis.operations.leases import interrupt_release, keep_for_retry, undo
 from redbolt._locks.redis.operations.ownership import lease_of_caller
 from redbolt._locks.redis.operations.release import is_delete_only_delayed, release
+from redbolt._locks.redis.operations.reports import ReleaseReport, report_acquire
 from redbolt._locks.redis.operations.steps_protocol import AttemptArguments
 from redbolt._locks.redis.profile.profile import Profile
 from redbolt._redis.engine import Engine, Settings, Votes

@@ -32,6 +32,7 @@ from redbolt._locks.redis.operations.acquire import raise_timeout
 from redbolt._locks.redis.operations.extend import reacquire
 from redbolt._locks.redis.operations.ownership import is_held_by
 from redbolt._locks.redis.operations.queries import is_owner
+from redbolt._locks.redis.operations.senders import sender_for
 from redbolt._locks.redis.types.multi_atomic import acquire_atomically, release_atomically
 from redbolt._redis.clients.valkey_errors import errors_for
 from redbolt._redis.engine.drivers import Operation, Sender
@@ -106,7 +107,7 @@ class MultiBase[L: LockBase](MultiLockBase[L]):
     ) -> Any:
         """Run `acquire_atomically` or `release_atomically` for the locks of one server."""
         locks = self.locks[group[0] : group[-1] + 1]
-        engine = caller.sender(locks[0]._lock_engine)
+        engine = sender_for(caller, locks[0]._lock_engine)
         return self._drive_operation(make_operation(locks, engine, caller), engine)
 
     def _acquire_calls(
@@ -122,7 +123,7 @@ class MultiBase[L: LockBase](MultiLockBase[L]):
         groups = self.groups
 
         def refresh(index: int, age_ns: int) -> Any:
-            engine = caller.sender(locks[index]._lock_engine)
+            engine = sender_for(caller, locks[index]._lock_engine)
             return self._drive_operation(_refresh(locks[index], engine, caller, age_ns), engine)
 
         acquire_group = partial(self._run_for_group, acquire_atomically, caller) if len(groups) > 1 else None
@@ -175,7 +176,7 @@ class MultiBase[L: LockBase](MultiLockBase[L]):
         """Raise LockTimeout for a ``with`` statement, naming the holder of the unavailable lock."""
         refusal = None
         if (refused := refused_member(self.locks)) is not None:
-            engine = caller.sender(refused._lock_engine)
+            engine = sender_for(caller, refused._lock_engine)
             try:
                 refused._raise_timeout_if_mocked(getattr(refused, "acquire", None))
                 yield partial(self._drive_operation, raise_timeout(refused, engine), engine)
@@ -183,7 +184,7 @@ class MultiBase[L: LockBase](MultiLockBase[L]):
                 refusal = refused._server_key, reason.with_traceback(None)
 
         errors = errors_for(node for lock in self.locks for node in lock._lock_profile.nodes)
-        raise self._not_acquired_error([lock._server_key for lock in self.locks], refusal, errors)
+        raise self._not_acquired_error([lock._server_key for lock in self.locks], refusal, errors.LockTimeout)
 
     def _report_release_error(self, release_error: LockError, error: BaseException | None) -> None:
         # One command may release all locks, and its reply does not say which of them was lost.

@@ -6,8 +6,8 @@ from typing import Never, Unpack
 
 from redbolt._base.arguments import Seconds
 from redbolt._base.signatures import constructor_of, lists_options
-from redbolt._locks.keywords import LeaseKeywords
 from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.keywords import LeaseKeywords
 from redbolt._redis.clients.node import NodeLike
 
 __all__ = ["ReadWriteBase"]

@@ -10,9 +10,9 @@ from typing import Any, Unpack
 from redbolt._base.arguments import Seconds, check_bool, check_permits
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.holders.callers import Caller
-from redbolt._locks.holders.lease import Lease
-from redbolt._locks.keywords import UnfencedKeywords
 from redbolt._locks.redis.base.base import LockBase
+from redbolt._locks.redis.keywords import UnfencedKeywords
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.queries import query_number
 from redbolt._locks.redis.profile.layout import Layout
 from redbolt._locks.redis.profile.redisson import PermitLayout

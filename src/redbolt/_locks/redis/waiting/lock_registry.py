@@ -11,7 +11,7 @@ from typing import Final
 
 from redbolt._base import process
 from redbolt._locks.holders.deadlocks import lease_sources
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting.queue import Queue
 from redbolt._redis.clients.server_identity import Servers, addresses_of, aliases, aliases_of
 from redbolt._redis.engine import Engine

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, on_offset
 from redbolt._base.snapshots import snapshot
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting.outage import Outage, outage_of
 from redbolt._locks.redis.waiting.stalled_loops import LoopMonitors
 from redbolt._locks.redis.waiting.turn_limits import MAX_HANDOFFS, turn_limit_ns, updated_round_trip_ns

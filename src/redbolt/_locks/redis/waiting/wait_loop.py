@@ -69,7 +69,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
 from redbolt._base.retry import Retry, jitter
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting.crowds import RaceCounter, crowd_of
 from redbolt._locks.redis.waiting.key_watch import KeyWatch, exponential_backoff_ns
 from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS

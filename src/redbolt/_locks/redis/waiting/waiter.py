@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import fresh_token
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._redis.engine import Votes
 from redbolt._redis.engine.drivers import LockSpec, Sender, WakeEvent
 

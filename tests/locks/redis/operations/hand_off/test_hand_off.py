@@ -11,7 +11,7 @@ import pytest
 import redbolt
 from redbolt import LockLost, LockNotOwned
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt.local import LocalNode, LocalNodes
 from tests.locks.redis.operations.hand_off.helpers import LONG_TIMEOUT, renewing_lock, tokens
 from tests.support.actors import APIS, each_api

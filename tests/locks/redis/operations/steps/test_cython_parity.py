@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 import redbolt
+from redbolt._locks.holders.block_fields import PureBlockFields
 from redbolt._locks.holders.blocks import Block
-from redbolt._locks.holders.fields import LEASE_FIELDS, PureBlockFields, PureLeaseFields
 from redbolt._locks.holders.lease_protocol import StoredLease
+from redbolt._locks.redis.lease.fields import LEASE_FIELDS, PureLeaseFields
 from redbolt._locks.redis.operations import steps as python_steps
 from redbolt._locks.redis.operations.steps_protocol import LockSteps
 from redbolt._redis.engine.choice import load

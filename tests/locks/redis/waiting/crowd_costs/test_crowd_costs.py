@@ -15,7 +15,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 import redbolt.compat
-from redbolt._locks.keywords import WaitingMethod
+from redbolt._locks.redis.keywords import WaitingMethod
 from redbolt.compat import redis_py
 from tests.conftest import ENGINE_KINDS
 from tests.locks.redis.waiting.crowd_costs import fleet

@@ -11,7 +11,7 @@ import pytest
 import redbolt
 from redbolt import LockNotOwned, Retry
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting import wait_loop
 from redbolt.local import LocalNode, LocalNodes
 from tests.support.actors import each_api, each_api_and_loop

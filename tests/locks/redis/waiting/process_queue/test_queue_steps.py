@@ -12,7 +12,7 @@ import pytest
 
 import redbolt
 from redbolt._base.clock import now_ns
-from redbolt._locks.holders.lease import Lease
+from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.waiting.lock_registry import LockRegistry
 from redbolt._locks.redis.waiting.queue import Queue
 from redbolt._locks.redis.waiting.waiter import Waiter
