@@ -270,7 +270,7 @@ def _revoke(lock: Any, lease: Lease) -> None:
         raise LockError(
             "cannot simulate a lost lock: a server did not reply, so the lock could not be taken away"
         )
-    lease.shorten(now_ns())
+    lease._shorten(now_ns())
 
 
 class LockLosses:

@@ -54,12 +54,12 @@ class Redis(RedisServers):
         lease = lock.lease
         if lease is None or not lease.renewed or not lease.held:
             return inf
-        renewed, ttl = lease.renewal_terms.lease_ms / 1000, lease.length_ms / 1000
+        renewed, ttl = lease.renewal_terms.lease_ms / 1000, lease._ttl_ms / 1000
         if ttl < renewed:
             return renewed
         # Less validity is left at the renewal after a long extension, because of its drift allowance, or if a
         # former `max_hold` has cut the validity short.
-        validity = (lease.valid_until_ns - lease.started_ns) / 0.99e9
+        validity = (lease._expiry_ns - lease._ttl_set_ns) / 0.99e9
         return min(validity, max(renewed - 0.015 * (ttl - renewed), renewed / 2))
 
     def is_idle(self, leases):

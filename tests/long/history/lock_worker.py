@@ -121,7 +121,7 @@ class Worker:
                 self.event_counts["hogged"] += 1
             time.sleep(0.001)
         # The time of the loss is unknown, so end the claim when the lock was last seen held.
-        if lease.found_lost:
+        if lease._found_lost:
             self.events.append(Event(last_held_ns, "lost", name, holder))
         self.events.append(Event(now_ns(), "released", name, holder))
         try:

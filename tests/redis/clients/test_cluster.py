@@ -403,8 +403,8 @@ def test_lease_is_renewed_throughout_a_slot_migration(engine_kind: str, cluster:
     move, lock = SlotMove(cluster, name), Lock(cluster.url, name, 1.5, renew=True, engine=engine_kind)
 
     def wait_for_renewal() -> None:
-        until_ns = lock.lease.valid_until_ns
-        eventually(lambda: lock.lease.valid_until_ns > until_ns + 500_000_000)
+        until_ns = lock.lease._expiry_ns
+        eventually(lambda: lock.lease._expiry_ns > until_ns + 500_000_000)
         assert lock.owned()
 
     def use() -> bool:

@@ -159,8 +159,8 @@ def test_lease_is_renewed_during_slot_migration(scenario, lock_type):
     scenario.do(lock.acquire)
     scenario.begin()
     lease = scenario.do(lambda: lock.lease)
-    until_ns = lease.valid_until_ns + 1_000_000_000
-    eventually(lambda: lease.valid_until_ns > until_ns, 10)
+    until_ns = lease._expiry_ns + 1_000_000_000
+    eventually(lambda: lease._expiry_ns > until_ns, 10)
     scenario.finish()
     is_free = scenario.is_free(lock_type)
     is_held = scenario.do(lambda: lock.held)

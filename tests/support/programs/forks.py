@@ -245,7 +245,7 @@ def in_a_handler(urls: list[str], engine_kind: str, waiting: bool) -> None:
     assert lock.held
     assert lock.owned()
     assert lock.lease is not None
-    own = lock.lease.started_ns > max(forked_at_ns, default=0)
+    own = lock.lease._ttl_set_ns > max(forked_at_ns, default=0)
     lock.release()
     if os.getpid() != parent:
         # Unlike os._exit, sys.exit lets the watchdog remove the child's entry from the server-side queue.

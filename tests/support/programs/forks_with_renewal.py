@@ -354,7 +354,7 @@ def forked_in_c(lock_type: str, urls: list[str], engine_kind: str, times: int) -
         """Whether the last renewal has ended and the next one is not due yet. Otherwise Python itself may
         hang in the child, if another thread was waiting for the GIL during the fork.
         """
-        return 0.02 * SLACK < (_clock.now_ns() - lease.started_ns) / 1e9 < 0.2 * SLACK
+        return 0.02 * SLACK < (_clock.now_ns() - lease._ttl_set_ns) / 1e9 < 0.2 * SLACK
 
     tokens = [lease.token.decode()]
     for _ in range(times):

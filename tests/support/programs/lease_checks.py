@@ -10,6 +10,6 @@ from tests.support.timing_checks import timing_check
 def check_held(lease: Any) -> None:
     """Check that a lease is held. An expired lease is a timing failure, but a deleted key is not."""
     held = lease.held
-    assert "gone" not in lease.lost_reason, lease.lost_reason
+    assert "gone" not in lease._lost_reason, lease._lost_reason
     with timing_check():
-        assert held, lease.lost_reason
+        assert held, lease._lost_reason

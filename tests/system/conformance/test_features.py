@@ -171,7 +171,7 @@ def ask_holders(holds, call):
 
 
 def is_found_lost(lock):
-    return all(member.lease.found_lost for member in members(lock))
+    return all(member.lease._found_lost for member in members(lock))
 
 
 def assert_lost_and_freed(scenario, holds):

@@ -264,7 +264,7 @@ class Stream:
             await stream.aclose()
 
     def seconds_left(self):
-        ends = [lease.valid_until_ns for lease in self.leases]
+        ends = [lease._expiry_ns for lease in self.leases]
         return [((end() if callable(end) else end) - now_ns()) / 1e9 for end in ends]
 
     async def let_a_renewal_pass(self):

@@ -106,7 +106,9 @@ class Holder:
         left = self.lease.left()
         due_ns = now_ns() + left * share * 1e9
         self._clock(left * share)
-        eventually(lambda: self.lease.started_ns >= due_ns or self.lease.left() > left, PATIENCE, "a renewal")
+        eventually(
+            lambda: self.lease._ttl_set_ns >= due_ns or self.lease.left() > left, PATIENCE, "a renewal"
+        )
 
     def stall(self, call, way, **selection):
         """Make a call whose write is held back, and stop waiting for the reply in this way."""

@@ -309,12 +309,12 @@ def test_short_lease_is_lost_and_long_lease_survives_when_a_replica_dies(
     assert lock.acquire()
     primary.ask("PEXPIRE", "name", 60_000)  # only redbolt's clock may end this lease
     lease = lock.lease
-    first_end_ns = lease.valid_until_ns
+    first_end_ns = lease._expiry_ns
     replica.kill()
     primary.speed_up(clock)
 
     clock(max(0, lease.left() - seconds * 0.6))  # the renewal is due
-    eventually(lambda: not lease.held or lease.valid_until_ns > first_end_ns, 10)
+    eventually(lambda: not lease.held or lease._expiry_ns > first_end_ns, 10)
     assert primary.is_stalled()
     if survives:
         clock(max(0, first_end_ns - now_ns()) / 1e9)

@@ -307,7 +307,7 @@ def _exact_extension() -> _Patches:
 
 def _no_cap() -> _Patches:
     """Mutant: an unanswered write that shortens the lease does not cap it."""
-    yield mock.patch.object(Lease, "note_unanswered")
+    yield mock.patch.object(Lease, "_note_unanswered")
 
 
 def _no_minority_cap() -> _Patches:

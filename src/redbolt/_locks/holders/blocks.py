@@ -131,7 +131,7 @@ def begin_block[LeaseT: AnyLease](
 def _is_active[LeaseT: AnyLease](block: Block[LeaseT]) -> bool:
     """Return whether a block is open, and its lease has not been released."""
     lease = block.lease
-    return block.anchor is not None and lease is not None and (not lease.ended or bool(lease.found_lost))
+    return block.anchor is not None and lease is not None and (not lease._ended or bool(lease._found_lost))
 
 
 # Cython implementation: `forget_block` in _core/steps.pxi.
@@ -257,9 +257,10 @@ def release_block[LeaseT: AnyLease](
     if original.owner == owner and is_held(original):
         replacement = None  # the body may have acquired a further permit of a semaphore
     else:
-        if original.owner != owner or (original.ended and not original.found_lost):  # handed over or released
+        # The body has handed the lease over, or released it.
+        if original.owner != owner or (original._ended and not original._found_lost):
             lease, replacement = replacement, None
-        reason = "" if lease is None or lease.release_unknown else lease.lost_reason
+        reason = "" if lease is None or lease.release_unknown else lease._lost_reason
 
     try:
         yield partial(release, lease)

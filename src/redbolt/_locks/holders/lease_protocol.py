@@ -91,23 +91,23 @@ class AnyLease(Protocol):
         """Whether the lease is valid, by the local clock."""
 
     @property
-    def ended(self) -> bool:
+    def _ended(self) -> bool:
         """Whether the lease was released, handed off or found lost."""
 
     @property
-    def inherited(self) -> bool:
+    def _inherited(self) -> bool:
         """Whether it was acquired by a parent process, before a fork."""
 
     @property
-    def found_lost(self) -> str | bool:
+    def _found_lost(self) -> str | bool:
         """Truthy (True or the reason) if a loss was detected. Expiry by the local clock does not count."""
 
     @property
-    def lost_reason(self) -> str:
+    def _lost_reason(self) -> str:
         """Why the lease was lost; empty if it was not."""
 
     @property
-    def lock(self) -> OwnableLock[Any] | None:
+    def _lock_object(self) -> OwnableLock[Any] | None:
         """The lock object that the lease belongs to; None if that is unknown."""
 
     @property

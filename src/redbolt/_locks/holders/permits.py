@@ -58,17 +58,17 @@ def next_permit[P: _Permit](lock: OwnableLock[P], caller: Caller) -> P | None:
     """
     with permits_mutex():
         permits = sorted(lock._own_leases.copy().values(), key=attrgetter("acquired_ns"))
-        has_new = any(_awaits_release(permit) and not permit.inherited for permit in permits)
+        has_new = any(_awaits_release(permit) and not permit._inherited for permit in permits)
         own = (permit for permit in reversed(permits) if permit.owner == caller.owner)
         for permit in chain(own, filter(_may_anybody_release, permits)):
-            if _awaits_release(permit) and not (has_new and permit.inherited):
+            if _awaits_release(permit) and not (has_new and permit._inherited):
                 return permit
         return None
 
 
 def _awaits_release(permit: _Permit) -> bool:
     """Return whether a stored permit still needs a release. A lost permit does, which reports the loss."""
-    return permit not in _reserved and (not permit.ended or bool(permit.found_lost))
+    return permit not in _reserved and (not permit._ended or bool(permit._found_lost))
 
 
 def _may_anybody_release(permit: _Permit) -> bool:
@@ -106,7 +106,7 @@ class PermitReservation[P: _Permit]:
             if permit is not None and permit._awaits_retry and not permit.blocks:
                 permit._note_retrying_owner(self._owner)
             _reserved.discard(permit)
-            if permit is not None and permit.ended:
+            if permit is not None and permit._ended:
                 # A concurrent acquire or a failed release may have stored the permit under a second key.
                 leases = self._lock._own_leases
                 for key, other in leases.copy().items():

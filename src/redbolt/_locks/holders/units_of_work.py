@@ -104,7 +104,7 @@ def _is_suspended(lease: AnyLease) -> bool:
     """Return whether the lease's ``with`` block is in a suspended coroutine. The context alone cannot show
     who is inside the block, because tasks created there inherit it.
     """
-    lock = lease.lock
+    lock = lease._lock_object
     for block in () if lock is None else lock._open_blocks.copy():
         frame = block.anchor
         if block.lease is lease and isinstance(frame, FrameType):

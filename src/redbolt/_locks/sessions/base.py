@@ -185,7 +185,7 @@ class SessionBase(OptionGuardMixin):
 
     def _report_loss(self, claim: Claim) -> None:
         """Log and count a loss once, when the holder is told of it, since it may now skip the release."""
-        if claim.ended or claim.is_loss_reported or not (reason := claim.lost_reason):
+        if claim._ended or claim.is_loss_reported or not (reason := claim._lost_reason):
             return
         claim.is_loss_reported = not events.is_notifying()  # an observer's events are dropped
         error = LockLost(log_loss(claim.grant, f"lock {quoted(self.name)} is lost: {reason}"))

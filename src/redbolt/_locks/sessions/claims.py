@@ -32,7 +32,7 @@ class Claim(StoredLease):
         owner: the id of the thread or task.
         count: the number of acquires that have not been released.
         blocks: how many of those acquires were made by ``with`` blocks.
-        found_lost: whether the release found that the lock was lost.
+        _found_lost: whether the release found that the lock was lost.
         listeners: the ``on_lost`` of each unreleased acquire that has one, as given and as it is called.
         is_disowned: whether ``owned()`` has returned False. The holder may then skip the release.
         is_loss_reported: whether the loss was logged and counted before the release.
@@ -40,7 +40,7 @@ class Claim(StoredLease):
 
     release_unknown = False  # always False, because the backend itself retries an unconfirmed release
     _awaits_retry = False
-    lock = None  # a claim does not refer to its lock object
+    _lock_object = None  # a claim does not refer to its lock object
 
     listeners: tuple[tuple[AnyOnLost, AnyOnLost], ...] = ()
 
@@ -52,14 +52,14 @@ class Claim(StoredLease):
         self.blocks = 0
         self._is_of_block = is_of_block  # only for permits; see `redbolt._locks.holders.permits.next_permit`
         self._holder_key = 0
-        self.found_lost = False
+        self._found_lost = False
         self.is_disowned = False
         self.is_loss_reported = False
         self.acquired_ns = now_ns()
         grant.claims += 1
 
     @property
-    def ended(self) -> bool:
+    def _ended(self) -> bool:
         return not self.count
 
     @property
@@ -72,7 +72,7 @@ class Claim(StoredLease):
         return self.count > 0 and self.grant.held
 
     @property
-    def inherited(self) -> bool:
+    def _inherited(self) -> bool:
         return self.grant.is_inherited
 
     @property
@@ -80,7 +80,7 @@ class Claim(StoredLease):
         return self.grant.fence
 
     @property
-    def lost_reason(self) -> str:
+    def _lost_reason(self) -> str:
         return self.grant.reason
 
     def drop_hold(self) -> None:
@@ -140,7 +140,7 @@ class _Supervisor:
 
     def _handle_end(self, claim: Claim) -> None:
         callbacks = {id(given): wrapped for given, wrapped in claim.listeners}
-        if claim.ended:
+        if claim._ended:
             return
         if claim.grant.max_hold_deadline_ns is not None:
             claim.grant.abandon()
@@ -150,7 +150,7 @@ class _Supervisor:
 
 def _run_on_lost(on_lost: AnyOnLost, claim: Claim) -> None:
     try:
-        on_lost(claim, claim.lost_reason)
+        on_lost(claim, claim._lost_reason)
     except Exception as error:
         log_callback_error(claim.key, error)
     log_loss(claim.grant, f"lock {quoted(claim.key)} was lost: {claim.grant.lost}")

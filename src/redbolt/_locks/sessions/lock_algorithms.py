@@ -159,14 +159,14 @@ class SessionLock(SessionBase):
             return claim if self._belongs_to_caller(claim, caller) else None
 
         if self._is_reentrant and not claim.is_disowned and self._belongs_to_caller(claim, caller):
-            raise self._lost_error(claim, claim.lost_reason)
+            raise self._lost_error(claim, claim._lost_reason)
         claim.grant.abandon()
         return None
 
     def _abandon_lost_permits(self) -> None:
         """Free the lost permits on the servers. Keep the latest ones, so that releases report their loss."""
         permits = [claim for key, claim in self._own_leases.copy().items() if key != ANY_OWNER]
-        lost = [claim for claim in permits if not (claim.held or claim.ended or claim.inherited)]
+        lost = [claim for claim in permits if not (claim.held or claim._ended or claim._inherited)]
         for claim in lost:
             if not claim.grant.ended:
                 claim.grant.abandon()
@@ -261,7 +261,7 @@ class SessionLock(SessionBase):
             yield from self._release_claim_calls(claim or self._own_claim())
 
     def _release_claim_calls(self, claim: Claim | None) -> CallGenerator:
-        if claim is None or claim.ended or claim.grant.is_inherited:
+        if claim is None or claim._ended or claim.grant.is_inherited:
             raise LockNotOwned(f"cannot release lock {quoted(self.name)}: {self._why_not_held()}")
 
         grant = claim.grant
@@ -272,7 +272,7 @@ class SessionLock(SessionBase):
             elif grant.reason:
                 raise self._lost_error(claim, grant.reason)
         except LockError as error:
-            claim.found_lost = isinstance(error, LockLost)
+            claim._found_lost = isinstance(error, LockLost)
             self._report_release(claim, error)
             raise
         except BaseException:
@@ -293,7 +293,7 @@ class SessionLock(SessionBase):
         return f"{text}; if another {noun} acquires it, create {what} with thread_local=False"
 
     def _report_release(self, claim: Claim, error: LockError | None) -> None:
-        if events.observers and claim.ended and not claim.is_loss_reported:
+        if events.observers and claim._ended and not claim.is_loss_reported:
             events.report(outcome_of_release(error), self, claim.acquired_ns, 0, error, is_release=True)
 
     def _lost_error(self, claim: Claim, reason: str) -> LockLost:
@@ -344,9 +344,9 @@ class SessionLock(SessionBase):
         forget_block(self, block)
 
         claim = block.lease
-        if claim is None or claim.ended or claim.grant.is_inherited:
+        if claim is None or claim._ended or claim.grant.is_inherited:
             return
-        while not claim.ended:
+        while not claim._ended:
             _decrement_claim(self, claim)
         if not claim.grant.ended:
             claim.grant.abandon()
@@ -473,9 +473,9 @@ hold_count = property(_hold_count)
 def _decrement_claim(lock: SessionLock, claim: Claim) -> None:
     """Decrement a claim's reentrancy count. At zero, remove the claim from the lock object."""
     claim.drop_hold()
-    if lock._on_lost is not None and not claim.ended:
+    if lock._on_lost is not None and not claim._ended:
         claim.drop_listener(lock._on_lost)
-    if claim.ended:
+    if claim._ended:
         remove_lease(lock, claim)
         if lock._allows_many_permits:
             with permits_mutex():

@@ -129,7 +129,7 @@ class _Shield:
         if start == math.inf:
             return
         loop = self.task.get_loop()
-        end = max(start, loop.time()) + self._lease.length_ms / 1000
+        end = max(start, loop.time()) + self._lease._ttl_ms / 1000
         # In the function's context, the request also passes the shields of enclosing functions.
         timer = loop.call_at(end, self._end_grace_period, context=self._function_context)
         self._cleanup.callback(timer.cancel)

@@ -165,7 +165,7 @@ class TransactionLocks:
         """Raise LockLost if a lease is known to be lost. No request is sent."""
         for lock, lease, _ in map(self._held.__getitem__, reversed(self._identities_from_depth(depth))):
             if not lease.held:
-                reason = lease.lost_reason or "it was released"
+                reason = lease._lost_reason or "it was released"
                 # Autocommit can be set on the driver, where the framework does not see it, so always name it.
                 message = (
                     f"lock {lease.key!r} was lost before the commit, so the transaction is rolled back"
@@ -185,9 +185,9 @@ class TransactionLocks:
         try:
             for lock, lease, _ in held_locks:
                 try:
-                    if reason := lease.lost_reason:
+                    if reason := lease._lost_reason:
                         explain_loss(lease, f"lock {lease.key!r} was lost during its transaction: {reason}")
-                    elif lease.offered is not None:
+                    elif lease._offered is not None:
                         lock.adopt(lease)
                         pending = lock.release()
                         if pending is not None and await_result is not None:
@@ -205,13 +205,13 @@ class TransactionLocks:
         """
         if not self._running_commits:
             for held in list(self._held.values()):
-                held.lease.abandon()
+                held.lease._abandon()
 
     def let_expire(self) -> None:
         """Stop the renewals, but keep the locks: the database may still be executing the commit."""
         leases = [held.lease for held in self._pop_locks()]
         for lease in leases:
-            lease.abandon()
+            lease._abandon()
         for lease in leases:
             _log.warning(
                 "lock %s is left to expire in %.0f s, because the database has not confirmed the COMMIT and"
@@ -290,5 +290,5 @@ def _identity_of(lock: AnyLock) -> object:
 def _release_in_background(held_locks: list[_HeldLock]) -> None:
     """Delete the remaining tokens without waiting, which also works in a finalizer or a cancelled task."""
     for lock, lease, _ in held_locks:
-        if not lease.ended and not lease.inherited:
+        if not lease._ended and not lease._inherited:
             undo(lock, lease, lock._lock_engine)

@@ -68,7 +68,7 @@ class _PoolState:
         for locks, (lock, lease, is_queued) in self.connecting.copy().items():
             # A failed or cancelled connect makes room in the pool, but wakes nobody in the pool's queue.
             is_blocked = is_queued or _is_full(pool)
-            if is_blocked and self.connecting.pop(locks, None) is not None and not lease.inherited:
+            if is_blocked and self.connecting.pop(locks, None) is not None and not lease._inherited:
                 undo(lock, lease, lock._lock_engine)
 
 

@@ -98,6 +98,6 @@ async def test_max_hold_ends_the_lease_of_an_abandoned_stream(valkey, clock):
 
     clock(30)
     assert not lease.held
-    await until(lambda: lease.found_lost)
+    await until(lambda: lease._found_lost)
     with pytest.raises(LockLost, match="max_hold"):
         await stream.aclose()

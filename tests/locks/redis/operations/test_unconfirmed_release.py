@@ -125,7 +125,7 @@ def test_unconfirmed_release_raises_for_an_already_known_loss(actors, valkey):
     lock, holder = make_lock(actors, valkey.url), actors.new()
     assert holder.do(lock.acquire)
     raw(valkey, "SET", "name", "another holder")
-    holder.do(lambda: lock.lease.shorten(1))
+    holder.do(lambda: lock.lease._shorten(1))
     with pytest.raises(redbolt.LockLost):
         holder.do(lock.release)
     assert raw(valkey, "GET", "name") == b"another holder"

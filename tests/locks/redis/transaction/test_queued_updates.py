@@ -73,7 +73,7 @@ async def test_next_block_runs_before_the_previous_caller_continues(data):
 
     async with data.block() as tx:
         both = asyncio.gather(buy("a"), buy("b"))
-        while len(tx.lease.lock._wait_queue.waiters) < 2:
+        while len(tx.lease._lock_object._wait_queue.waiters) < 2:
             await asyncio.sleep(0)
     await both
     assert order[2:] == [f"after {name}" for name in order[:2]]

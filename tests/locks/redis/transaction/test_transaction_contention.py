@@ -223,7 +223,7 @@ def test_one_request_commits_hands_off_and_reads(queue: TransactionQueue) -> Non
 
     def block(tx):
         tokens.add(tx.lease.token)
-        assert tx.lease.length_ms == 30_000
+        assert tx.lease._ttl_ms == 30_000
         tx["number"] = int(tx["number"]) + 1
 
     with queue.first("number") as tx:  # loads the script

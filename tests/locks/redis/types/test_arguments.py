@@ -348,14 +348,14 @@ def test_invalid_call_sends_nothing_and_leaves_the_lease_unchanged(
         free = deployment.lock("free")
         with deployment.lock(timeout=60) as held:
             wait_for_all_nodes(held)
-            until_ns = held.lease.valid_until_ns
+            until_ns = held.lease._expiry_ns
             with Monitor(deployment.servers[0]) as monitor:
                 for call, error in INVALID_CALLS:
                     for lock in (held, free):
                         with pytest.raises(error):
                             call(lock)
                 assert monitor.seen() == []
-            assert (held.held, held.lease.count, held.lease.valid_until_ns) == (True, 1, until_ns)
+            assert (held.held, held.lease.count, held.lease._expiry_ns) == (True, 1, until_ns)
             assert free.lease is None
 
 

@@ -178,7 +178,7 @@ def test_extension_does_not_delete_the_token_once_a_release_has_begun(valkey, pr
     proxy.hold("down")
     extension = background.submit(lock.extend, 100)
     wait_for_ttl_above(valkey, 100)
-    assert lease.begin_release()  # simulate a thread that is paused just before it sends its delete
+    assert lease._begin_release()  # simulate a thread that is paused just before it sends its delete
     proxy.clear_faults()
     assert type(extension.exception(TIMEOUT)) is LockNotOwned
     eventually(lambda: not lease._engine.pending(lease.value))
@@ -216,8 +216,8 @@ def test_a_release_during_an_extension_does_not_hand_off(valkey, proxy, engine_k
 def test_lease_released_just_after_an_extend_reply_stays_released(valkey, engine_kind, monkeypatch):
     lock = shared_lock(valkey.url, engine_kind)
     assert lock.acquire()
-    lease, renew = lock.lease, Lease.renew
-    monkeypatch.setattr(Lease, "renew", lambda *arguments: lock.release() or renew(*arguments))
+    lease, renew = lock.lease, Lease._renew
+    monkeypatch.setattr(Lease, "_renew", lambda *arguments: lock.release() or renew(*arguments))
     lock.extend(1)
     assert lease.state is State.RELEASED
 

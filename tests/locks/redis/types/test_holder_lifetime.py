@@ -133,7 +133,7 @@ def test_expired_reentrant_leases_do_not_accumulate_in_the_thread(valkey):
         for number in range(200):
             lock = redbolt.ReentrantLock(valkey.url, f"message:{number}", timeout=50)
             assert lock.acquire()
-            lock.lease.shorten(1)
+            lock.lease._shorten(1)
         assert len(calling_thread().reentrant) < 100
         assert held.held
 

@@ -76,7 +76,7 @@ from tests.support.waiters import (
 @each_api_and_loop
 def test_default_lease_is_renewed_after_a_third_of_its_length(deployment: Deployment, clock) -> None:
     with deployment.lock(timeout=None, node_timeout=NODE_TIMEOUT) as lock:  # type: ignore[arg-type]
-        assert lease_of(lock).length_ms == 30_000
+        assert lease_of(lock)._ttl_ms == 30_000
         for number in range(1, 5):
             shorten_ttl(deployment)
             clock(8)
@@ -132,8 +132,8 @@ def test_validity_is_measured_from_the_start_of_each_renewal(deployment: Deploym
             clock(delay)
             wait_for_renewal(lock, number)
             eventually(lambda: has_full_ttl(deployment, lease=15))
-            assert before <= lease_of(lock).started_ns <= now_ns()
-            assert lease_of(lock).length_ms == 15_000
+            assert before <= lease_of(lock)._ttl_set_ns <= now_ns()
+            assert lease_of(lock)._ttl_ms == 15_000
             assert 13.5 < lock.left() < 15
 
 
@@ -275,7 +275,7 @@ def test_renewal_stops_and_reports_a_loss_at_max_hold(deployment: Deployment, cl
     wait_for_renewal(lock, 3)
     assert max(key_ttls_ms(deployment)) <= 24_000 - 15_000 + 200
     assert lock.left() <= 9
-    until = lease.valid_until_ns
+    until = lease._expiry_ns
     with Monitor(deployment.servers[0]) as monitor:
         clock(8.2 - min(1.0, NODE_TIMEOUT - 1))
         assert lock.lost.wait(5 * SLACK)
@@ -350,7 +350,7 @@ def test_hand_off_moves_renewal_and_loss_reporting_to_the_new_holder(deployment:
     holder.start_release().result()
     lease = section.inside()
     eventually(lambda: set(tokens_on(deployment.servers)) == {lease.value})
-    assert (old.held, old.ended, old.left()) == (False, True, 0)
+    assert (old.held, old._ended, old.left()) == (False, True, 0)
     assert not old.lost.is_set()
     shorten_ttl(deployment)
     clock(10.1)
@@ -417,7 +417,7 @@ def test_lease_uses_the_new_holders_renewal_options_after_a_hand_off(
     else:
         assert lease.renewal is None
         assert max(key_ttls_ms(deployment)) <= 12_000
-    assert holder.lease.ended
+    assert holder.lease._ended
     section.leave()
     waiters.end()
     second.close()

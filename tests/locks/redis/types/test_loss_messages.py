@@ -61,5 +61,5 @@ def test_loss_message_blames_the_timeout_only_for_an_expired_fixed_lease(
 def test_loss_reported_only_through_on_lost_is_also_logged(valkey, caplog):
     lock = redbolt.Lock(valkey.url, "name", 40, on_lost=lambda *_: None, node_timeout=LONG_NODE_TIMEOUT)
     assert lock.acquire()
-    lock.lease.shorten(1)
+    lock.lease._shorten(1)
     eventually(lambda: logged_losses(caplog) == ["LockLost: lock 'name' was lost: it ran out"])

@@ -525,7 +525,7 @@ def test_mutual_exclusion_holds_if_the_lease_is_shorter_than_the_wait(
             started = now_ns()
             lease = mine.lease
             assert lease is not None
-            until = lease.valid_until_ns
+            until = lease._expiry_ns
             assert requested_ns < until < started + 200_000_000
             if random.random() < 0.3:
                 while lease.held:  # simulate a slow holder that outlives its lease

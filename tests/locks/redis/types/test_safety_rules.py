@@ -261,7 +261,7 @@ def test_validity_counts_from_before_the_attempt(engine_kind, valkey, clock):
         sent_ns = now_ns()
         clock(100)
         proxy.clear_faults()
-        assert acquiring.result().valid_until_ns <= sent_ns + LONG_TIMEOUT * NS_PER_SECOND
+        assert acquiring.result()._expiry_ns <= sent_ns + LONG_TIMEOUT * NS_PER_SECOND
 
 
 def test_a_lease_ends_when_it_is_handed_off(single_node):
@@ -272,7 +272,7 @@ def test_a_lease_ends_when_it_is_handed_off(single_node):
     holder.start_release().result()
     successor = section.inside()
     held = successor.held, holder.lease.held
-    has_ended = holder.lease.ended
+    has_ended = holder.lease._ended
     section.leave()
     waiters.end()
     assert held == (True, False)
@@ -299,7 +299,7 @@ def test_validity_counts_from_before_the_hand_off(engine_kind, valkey, clock):
         sent_ns = now_ns()
         clock(100)
         proxy.clear_faults()
-        valid_until_ns = section.inside().valid_until_ns
+        valid_until_ns = section.inside()._expiry_ns
         releasing.result()
         section.leave()
         waiters.end()

@@ -31,7 +31,7 @@ def test_hand_off_replaces_a_fixed_lease_with_a_new_one(deployment: Deployment, 
     lease = section.inside()
     assert written
     assert lease.value != holder.token
-    assert lease.started_ns > holder.lease.started_ns
+    assert lease._ttl_set_ns > holder.lease._ttl_set_ns
     section.leave()
     assert waiters.end() == [True]
     assert_no_keys_left(deployment.servers)

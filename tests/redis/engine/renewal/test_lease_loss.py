@@ -146,7 +146,7 @@ def test_a_loss_is_reported_before_the_validity_ends(
     on_lost, reason = LossRecorder(), LOSS_MODES[mode][1]
     lock = make_renewed_lock(deployment, on_lost=on_lost)
     lock.acquire()
-    lease, until = lease_of(lock), lease_of(lock).valid_until_ns
+    lease, until = lease_of(lock), lease_of(lock)._expiry_ns
     lost = lock.lost
     assert not lost.is_set()
     assert lost.reason == ""
@@ -163,7 +163,7 @@ def test_a_loss_is_reported_before_the_validity_ends(
     assert lost.is_set()
     assert lock.lost.reason == lost.reason == lease.lost.reason == reason
     assert lost.wait() is True
-    assert (lock.held, lock.left(), lease.held, lease.valid_until_ns) == (False, 0, False, 0)
+    assert (lock.held, lock.left(), lease.held, lease._expiry_ns) == (False, 0, False, 0)
     with pytest.raises(LockLost, match=reason):
         lock.release()
     assert lock.lease is None
@@ -445,7 +445,7 @@ def test_unrenewed_lease_is_lost_when_its_validity_ends(
     options: dict[str, Any] = {"on_lost": on_lost} if has_callback else {}
     lock = deployment.lock(timeout=30, node_timeout=NODE_TIMEOUT, **options)
     lock.acquire()
-    lease, until = lease_of(lock), lease_of(lock).valid_until_ns
+    lease, until = lease_of(lock), lease_of(lock)._expiry_ns
     waiting = InBackground(lambda: (lease.lost.wait(), now_ns()))
     eventually(lambda: raw(deployment.servers[0], "EXISTS", NAME), what="the first server has the key")
     with Monitor(deployment.servers[0]) as monitor:
@@ -622,7 +622,7 @@ def test_late_renewal_reply_does_not_revive_a_lost_lease(deployment: ProxiedDepl
     lease = lease_of(lock)
     clock(10.1)
     wait_for_renewal(lock, 1)  # the first renewal opens the watchdog's connections
-    until = lease.valid_until_ns
+    until = lease._expiry_ns
     shorten_ttl(deployment)
     for proxy in deployment.proxies:
         proxy.hold("down")

@@ -39,14 +39,14 @@ def lock(valkey, options):
 def start_loss_waiter(lease, monkeypatch):
     """Start a thread in ``lost.wait()``, and return once the thread is about to block."""
     has_checked = threading.Event()
-    ends_before = type(lease).ends_before
+    ends_before = type(lease)._ends_before
 
     def check(self, until_ns):
         result = ends_before(self, until_ns)
         has_checked.set()
         return result
 
-    monkeypatch.setattr(type(lease), "ends_before", check)
+    monkeypatch.setattr(type(lease), "_ends_before", check)
     waiter = InBackground(lease.lost.wait)
     assert has_checked.wait(10 * SLACK)
     return waiter

@@ -159,7 +159,7 @@ def test_adopted_lease_that_cannot_be_renewed_is_reported_lost_before_it_expires
     second = lock_for(url=proxy.url, on_lost=lambda *_: reported_ns.append(now_ns()))
     first.acquire()
     lease = actors.do(first.lease.hand_over)
-    end_ns = lease.valid_until_ns
+    end_ns = lease._expiry_ns
     clock(lease.left() - SHORT)
     proxy.hold("down")
     second.adopt(lease)

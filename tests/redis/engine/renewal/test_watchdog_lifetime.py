@@ -69,7 +69,7 @@ def test_close_stops_renewals_and_then_the_watchdog_thread(engine_kind: str, val
     with timing_check():
         assert loss_reported.wait(2 * SLACK)
     assert not lock.held
-    assert lock.lease is None or lock.lease.lost_reason
+    assert lock.lease is None or lock.lease._lost_reason
     eventually(lambda: not watchdog_thread_ids(engine_kind), 0.9, "the watchdog ends at once")
     assert raw(valkey, "PTTL", "name") > 0  # close() leaves the key to expire
     with redbolt.Lock(valkey.url, "another", engine=engine_kind) as again:

@@ -109,7 +109,7 @@ class _Local:
     @property
     def token(self) -> bytes | None:
         lease = self._lock.lease
-        return None if lease is None or not lease.is_claimed() else bytes(lease.value)
+        return None if lease is None or not lease._is_claimed() else bytes(lease.value)
 
     @token.setter
     def token(self, value: object) -> None:

@@ -562,7 +562,7 @@ class LockBase(ABC):
         lease = block.lease
         return (
             lease is not None
-            and not (lease.ended or lease.inherited)
+            and not (lease._ended or lease._inherited)
             and lease.owner == block.caller.owner
             and lease.count >= count
         )

@@ -61,7 +61,7 @@ class PureLeaseFields:
         self._caller: Caller = _UNSET
         # True if a block or transaction acquired the lease and will release it.
         self._is_of_block = False
-        # During an ownership transfer, this holds the argument of `offer`. The next owner pops it.
+        # During an ownership transfer, this holds the argument of `_offer`. The next owner pops it.
         self._offers: list[object] | None = None
 
         # Where the lease is registered in this process.
@@ -81,8 +81,8 @@ class PureLeaseFields:
 
         # Validity. If `renewal` is set, the up-to-date times are stored there.
         self.acquired_ns = 0  # the acquire time that is reported to observers
-        self.first_written = 0  # the nodes that the acquire may have written to; see `maybe_written`
-        self.max_validity_ns: int | None = None  # caps the validity of later renewals; see `note_unanswered`
+        self.first_written = 0  # the nodes that the acquire may have written to; see `_maybe_written`
+        self.max_validity_ns: int | None = None  # caps the validity of later renewals; see `_note_unanswered`
         self.renewal: Renewal | None = None  # set if the watchdog renews or monitors the lease
         self.renewal_terms: Terms | None = None
         self._length_ms = 0

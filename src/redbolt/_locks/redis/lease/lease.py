@@ -18,12 +18,12 @@ States and transitions:
     acquiring   a quorum has written its token          _note_grant         HELD
     acquiring   an error or an interrupt                _note_ended         RELEASED
     HELD        it expired before the caller saw it     _forget_grant       acquiring
-    HELD        it is renewed or extended               renew               HELD
+    HELD        it is renewed or extended               _renew              HELD
     HELD        its owner enters or leaves it again     _add_hold,          HELD
                                                         _drop_hold
-    HELD        its owner hands it over                 offer               OFFERED
-    OFFERED     another caller adopts it                take_over, _adopt   HELD
-    HELD        its release or commit begins            begin_release,      RELEASING
+    HELD        its owner hands it over                 _offer              OFFERED
+    OFFERED     another caller adopts it                _take_over, _adopt  HELD
+    HELD        its release or commit begins            _begin_release,     RELEASING
                                                         _note_releasing,
                                                         _begin_commit
     RELEASING   nothing was sent, or the data of the    _cancel_release,    HELD
@@ -32,7 +32,7 @@ States and transitions:
     RELEASING   a waiter of the process has the lock    _note_ended         HANDED_OFF
     HELD,       it expires, or renewal finds it lost    (none)              LOST
     OFFERED
-    HELD,       an extension, a re-entry, a commit or   lose                LOST
+    HELD,       an extension, a re-entry, a commit or   _lose               LOST
     RELEASING   ``owned()`` finds its token gone
     RELEASED    the reply to an unconfirmed release     _note_late_loss     LOST
                 says that its token was gone
@@ -43,7 +43,7 @@ States and transitions:
 
 In the acquiring state, ``value`` is empty and the lease is not visible to user code. A lease that is written
 off shows as LOST, but is not kept for a late release. If a release gets no reply, the lease stays RELEASING
-and the release can be retried. `Lease.abandon` does not change the state: it only stops renewal, so that the
+and the release can be retried. `Lease._abandon` does not change the state: it only stops renewal, so that the
 lease expires.
 """
 
@@ -53,7 +53,7 @@ import atexit
 import weakref
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns, wake_sleepers
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
     from redbolt._locks.redis.operations.lock_protocols import RedisLock
     from redbolt._locks.redis.waiting.lock_registry import QueueKey
 
-__all__ = ["EndEvent", "Lease", "RenewalGuard", "State", "TokenGrant"]
+__all__ = ["EndEvent", "GrantRecord", "Lease", "RenewalGuard", "State", "TokenGrant"]
 
 
 _LOSS_REASONS = {
@@ -119,6 +119,15 @@ class TokenGrant(Grant, Protocol):
     def token(self) -> bytes: ...
 
 
+class GrantRecord(NamedTuple):
+    """A `TokenGrant` that has no votes of its own, such as a lock that its last holder has handed off."""
+
+    token: bytes
+    started_ns: int
+    valid_until_ns: int
+    maybe_written: int
+
+
 class Lease(LeaseFields, StoredLease):
     """One acquisition of a lock, as returned by ``lock.lease``.
 
@@ -135,7 +144,7 @@ class Lease(LeaseFields, StoredLease):
     - `lost`: reports a loss, and can be waited for.
     - `hand_over()`: lets another thread or task adopt the lease.
 
-    All other members are internal, even if their names have no underscore.
+    All other attributes are internal, even if their names have no underscore.
 
     Attributes:
         key: the key on the servers.
@@ -180,9 +189,9 @@ class Lease(LeaseFields, StoredLease):
     @property
     def state(self) -> State:
         """The current `State` of the lease."""
-        if self.lost_reason:
+        if self._lost_reason:
             return State.LOST
-        if self.ended:
+        if self._ended:
             return State.HANDED_OFF if self._is_handed_off else State.RELEASED
         if self.release_unknown:
             return State.RELEASING
@@ -195,11 +204,11 @@ class Lease(LeaseFields, StoredLease):
         until_ns = self._valid_until_ns
         if renewal is not None and until_ns:
             until_ns = renewal.valid_until_ns
-        return now_ns() < until_ns and not self.release_unknown and not self.inherited
+        return now_ns() < until_ns and not self.release_unknown and not self._inherited
 
     def left(self) -> float:
         """Return the seconds until the lease expires unless it is renewed; 0.0 if it is not held."""
-        until_ns = self.valid_until_ns
+        until_ns = self._expiry_ns
         return max(0.0, (until_ns - now_ns()) / 1e9) if self.held else 0.0
 
     @property
@@ -210,7 +219,7 @@ class Lease(LeaseFields, StoredLease):
     @property
     def lost(self) -> Any:
         """An object that reports whether the lease was lost, and that can be waited for."""
-        lock = self.lock
+        lock = self._lock_object
         return Lost(self) if lock is None else lock._loss_of(self)
 
     def hand_over(self) -> Lease:
@@ -227,7 +236,7 @@ class Lease(LeaseFields, StoredLease):
             LockLost: the lease was lost.
             LockError: the lock object no longer exists, or a transaction holds the lock.
         """
-        lock = self.lock
+        lock = self._lock_object
         if lock is None:
             raise LockError(
                 f"lock {self.key!r} cannot be handed over: its lock object no longer exists", self.key
@@ -301,6 +310,10 @@ class Lease(LeaseFields, StoredLease):
         self._started_ns = self.acquired_ns = grant.started_ns
         self._valid_until_ns = grant.valid_until_ns
         self.value = grant.token
+
+    def _as_grant(self) -> GrantRecord:
+        """Return what the servers have last granted, to begin a renewal or the lease of a waiter with."""
+        return GrantRecord(self.value, self._ttl_set_ns, self._expiry_ns, self._maybe_written)
 
     def _note_fence(self, fence: int | None, is_agreed: bool) -> None:
         """Record the fencing token, and whether a quorum of nodes stores it."""
@@ -387,49 +400,49 @@ class Lease(LeaseFields, StoredLease):
     # ---- internal: validity ----
 
     @property
-    def valid_until_ns(self) -> int:
+    def _expiry_ns(self) -> int:
         """The expiry time on redbolt's clock, in nanoseconds; 0 after the lease has ended."""
         renewal = self.renewal  # read once: another thread may hand the lease off
         until_ns = self._valid_until_ns
         return until_ns if renewal is None or until_ns == 0 else renewal.valid_until_ns
 
-    def is_claimed(self) -> bool:
+    def _is_claimed(self) -> bool:
         """Whether the lease was neither released, handed off nor found lost. It may have expired."""
-        return not self.ended and not self.release_unknown and not self.inherited
+        return not self._ended and not self.release_unknown and not self._inherited
 
-    def ends_before(self, until_ns: int) -> bool:
+    def _ends_before(self, until_ns: int) -> bool:
         """Whether the lease is no longer claimed, or its validity ends before ``until_ns``."""
-        return not self.is_claimed() or self.valid_until_ns < until_ns
+        return not self._is_claimed() or self._expiry_ns < until_ns
 
     @property
-    def started_ns(self) -> int:
+    def _ttl_set_ns(self) -> int:
         """The time just before sending the command that last set the key's TTL."""
         renewal = self.renewal
         return self._started_ns if renewal is None else renewal.started_ns
 
     @property
-    def length_ms(self) -> int:
+    def _ttl_ms(self) -> int:
         """The TTL that was last set on the key, in milliseconds."""
         renewal = self.renewal
         return self._length_ms if renewal is None else renewal.length_ms
 
     @property
-    def maybe_written(self) -> int:
+    def _maybe_written(self) -> int:
         """A bitmask of the nodes that may store the token."""
         renewal = self.renewal
         return self.first_written if renewal is None else self.first_written | renewal.maybe_written
 
-    def touch(self, nodes: int) -> None:
-        """Add the bitmask ``nodes`` to `maybe_written`."""
+    def _touch(self, nodes: int) -> None:
+        """Add the bitmask ``nodes`` to `_maybe_written`."""
         self.first_written |= nodes
 
     @property
-    def inherited(self) -> bool:
+    def _inherited(self) -> bool:
         """Whether the lease was acquired by a parent process, before a fork."""
         process.check_process()
         return self.generation != process.generation
 
-    def shorten(self, valid_until_ns: int) -> None:
+    def _shorten(self, valid_until_ns: int) -> None:
         """Set the expiry time to ``valid_until_ns`` if that shortens the lease."""
         renewal = self.renewal
         if renewal is not None:
@@ -438,7 +451,7 @@ class Lease(LeaseFields, StoredLease):
             self._valid_until_ns = valid_until_ns
             self._notify()
 
-    def renew(self, started_ns: int, length_ms: int, valid_until_ns: int) -> None:
+    def _renew(self, started_ns: int, length_ms: int, valid_until_ns: int) -> None:
         """Record that a quorum of nodes reset the key's TTL."""
         renewal = self.renewal
         if renewal is not None:
@@ -475,7 +488,7 @@ class Lease(LeaseFields, StoredLease):
         """Record that the holder has been warned of the cap."""
         self._has_unreported_cap = False
 
-    def note_unanswered(self, started_ns: int, valid_until_ns: int) -> None:
+    def _note_unanswered(self, started_ns: int, valid_until_ns: int) -> None:
         """Cap the validity of later renewals after a write that shortens the lease got no reply.
 
         A server may still execute the unanswered write at any time, and overwrite a newer, longer TTL.
@@ -490,7 +503,7 @@ class Lease(LeaseFields, StoredLease):
 
     def _max_wait_ns(self) -> int:
         """Return how long a write may wait for replies that it can do without: half the time left."""
-        left_ns = min(self.valid_until_ns, NEVER) - now_ns()
+        left_ns = min(self._expiry_ns, NEVER) - now_ns()
         return max(1_000_000, left_ns // 2)
 
     # ---- internal: renewal ----
@@ -512,17 +525,17 @@ class Lease(LeaseFields, StoredLease):
         self._guards = None
         leak_warnings.forget(self)
 
-    def abandon(self) -> None:
+    def _abandon(self) -> None:
         """Stop the renewal, because the lease has no holder. The lease then expires."""
         renewal = self.renewal
-        # Do not use `inherited`: a finalizer may call this in a forked child that is not yet initialized.
+        # Do not use `_inherited`: a finalizer may call this in a forked child that is not yet initialized.
         if renewal is None or self._abandoned:
             return
         if self.generation == process.generation and not process.fork_is_pending():
             renewal.stop()
             self._abandoned = True
 
-    def stop_renewal(self) -> None:
+    def _stop_renewal(self) -> None:
         """Stop background renewal and monitoring. The lease keeps the expiry time of its last renewal."""
         renewal = self.renewal
         if renewal is None:
@@ -547,17 +560,17 @@ class Lease(LeaseFields, StoredLease):
         self.on_lost = on_lost
 
     @property
-    def listeners(self) -> list[Callable[[Lease, str], object]]:
+    def _listeners(self) -> list[Callable[[Lease, str], object]]:
         """The callbacks to run when the lease is lost."""
         callbacks = [self.on_lost, *[hold.on_lost for hold in self.holds or ()]]
         return [on_lost for on_lost in callbacks if on_lost is not None]
 
     @property
-    def ended(self) -> bool:
+    def _ended(self) -> bool:
         """Whether the lease has ended: it was released, handed off, or found lost."""
         return self._valid_until_ns == 0
 
-    def begin_release(self) -> bool:
+    def _begin_release(self) -> bool:
         """Begin a simple release, which only deletes the token, and stop renewal.
 
         Return False without changing anything if the lease is held more than once, was lost or inherited,
@@ -601,14 +614,14 @@ class Lease(LeaseFields, StoredLease):
     @property
     def _was_released(self) -> bool:
         """Whether the lease has ended and awaits no release. A lost lease awaits one, to report the loss."""
-        return self.ended and (self._has_release_begun or not self.found_lost)
+        return self._ended and (self._has_release_begun or not self._found_lost)
 
     def _note_release_failed(self) -> None:
         """Record that a release has ended without a result, so that the next one is a retry."""
         self._awaits_retry = True
 
     def _cancel_release(self) -> None:
-        """Revert `begin_release` if nothing was sent. Renewal stays stopped: another release follows."""
+        """Revert `_begin_release` if nothing was sent. Renewal stays stopped: another release follows."""
         self.release_unknown = self._awaits_retry = False
 
     def _note_receipt_key(self, key: bytes) -> None:
@@ -623,11 +636,11 @@ class Lease(LeaseFields, StoredLease):
         if self._guards is not None:
             leak_warnings.forget(self)
         if self.renewal is not None and not self._abandoned:
-            self.abandon()
+            self._abandon()
         if self._awaited:
             wake_sleepers()
 
-    def expect(self) -> None:
+    def _expect(self) -> None:
         """Record that a thread is waiting, so that `_note_ended` wakes it."""
         self._awaited = True
 
@@ -635,7 +648,7 @@ class Lease(LeaseFields, StoredLease):
         if self._awaited:
             wake_sleepers()
 
-    def lose(self, reason: int = GONE) -> None:
+    def _lose(self, reason: int = GONE) -> None:
         """Record that the lease was found lost."""
         renewal = self.renewal
         if renewal is not None:
@@ -649,7 +662,7 @@ class Lease(LeaseFields, StoredLease):
         self._loss_code = GONE
 
     @property
-    def found_lost(self) -> str:
+    def _found_lost(self) -> str:
         """The reason for a detected loss, or an empty string. Does not check the local clock for expiry."""
         renewal = self.renewal
         reason = 0 if renewal is None else renewal.lost
@@ -659,15 +672,16 @@ class Lease(LeaseFields, StoredLease):
         return _LOSS_REASONS[reason] if reason else ""
 
     @property
-    def lost_reason(self) -> str:
+    def _lost_reason(self) -> str:
         """The reason why the lease was lost; empty if it was not lost."""
-        if self.inherited:
+        if self._inherited:
             return _INHERITED_REASON
         renewal = self.renewal
         until_ns = self._valid_until_ns
         is_claimed = until_ns and not self.release_unknown
         has_run_out = is_claimed and now_ns() >= (until_ns if renewal is None else renewal.valid_until_ns)
-        return self.found_lost or (_LOSS_REASONS[RAN_OUT] if has_run_out else "")  # prefer the detected cause
+        # Prefer the detected cause.
+        return self._found_lost or (_LOSS_REASONS[RAN_OUT] if has_run_out else "")
 
     # ---- internal: for observers ----
 
@@ -683,11 +697,11 @@ class Lease(LeaseFields, StoredLease):
     # ---- internal: change of owner ----
 
     @property
-    def lock(self) -> RedisLock | None:
+    def _lock_object(self) -> RedisLock | None:
         """The lock object that the lease belongs to; None if it no longer exists."""
         return None if self._lock is None else self._lock()
 
-    def offer(self, place: object) -> None:
+    def _offer(self, place: object) -> None:
         """Clear the owner, so that another thread or task can adopt the lease.
 
         ``place`` identifies the engine and the lock type, which the adopting lock must match.
@@ -696,11 +710,11 @@ class Lease(LeaseFields, StoredLease):
         self._offers = [place]
 
     @property
-    def offered(self) -> object:
-        """The engine and lock type that were passed to `offer`; None if the lease cannot be adopted."""
-        return self._offers[0] if self._offers and not self.inherited else None
+    def _offered(self) -> object:
+        """The engine and lock type that were passed to `_offer`; None if the lease cannot be adopted."""
+        return self._offers[0] if self._offers and not self._inherited else None
 
-    def take_over(self, owner: int) -> bool:
+    def _take_over(self, owner: int) -> bool:
         """Make ``owner`` the owner. Return False if another thread or task took the lease over first."""
         try:
             (self._offers or []).pop()
@@ -711,7 +725,7 @@ class Lease(LeaseFields, StoredLease):
         return True
 
     def _adopt(self, lock: RedisLock, caller: Caller) -> None:
-        """Bind the lease to a new lock and caller after `take_over`, and clear the old loss callbacks."""
+        """Bind the lease to a new lock and caller after `_take_over`, and clear the old loss callbacks."""
         self._lock = weakref.ref(lock)
         self._caller = caller
         self._is_of_block = False
@@ -745,7 +759,7 @@ class RenewalGuard:
     def __del__(self) -> None:
         lease = getattr(self, "lease", None)  # an interrupt may have stopped `__init__`
         if lease is not None and not self.over:
-            lease.abandon()
+            lease._abandon()
 
 
 atexit.register(setattr, RenewalGuard, "over", True)

@@ -28,11 +28,11 @@ class LeaseLoss(Loss):
     @property
     def reason(self) -> str:
         """The reason for the loss; empty if the lease is not lost."""
-        return "" if self._lease is None else self._lease.lost_reason
+        return "" if self._lease is None else self._lease._lost_reason
 
     def _expiry_ns(self) -> int | None:
         lease = self._lease
-        return lease.valid_until_ns if lease is not None and lease.is_claimed() else None
+        return lease._expiry_ns if lease is not None and lease._is_claimed() else None
 
 
 class Lost(LeaseLoss):
@@ -52,8 +52,8 @@ class Lost(LeaseLoss):
         lease = self._lease
         for end_ns in self._wake_times(timeout):
             assert lease is not None
-            lease.expect()
-            has_changed = partial(lease.ends_before, end_ns)
+            lease._expect()
+            has_changed = partial(lease._ends_before, end_ns)
             renewal = lease.renewal
             if renewal is None:
                 sleep_until(end_ns, unless=has_changed)

@@ -36,8 +36,8 @@ class Lost(LeaseLoss):
         loop = current()
         for end_ns in self._wake_times(timeout):
             assert lease is not None
-            lease.expect()
+            lease._expect()
             if lease.renewal is not None:
                 loss_notifier_for(self._engine).wake_tasks_at_loss(lease)
-            await loop.sleep_until(end_ns, unless=partial(lease.ends_before, end_ns))
+            await loop.sleep_until(end_ns, unless=partial(lease._ends_before, end_ns))
         return self.is_set()

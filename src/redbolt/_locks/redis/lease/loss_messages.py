@@ -17,7 +17,7 @@ __all__ = ["explain_loss", "missing_token_reason"]
 
 def explain_loss(lease: Lease, message: str) -> str:
     """Log and return a lost-lease message, adding advice if the lock was held for longer than its TTL."""
-    if lease.inherited:  # the lease was inherited through a fork, and the parent process still holds it
+    if lease._inherited:  # the lease was inherited through a fork, and the parent process still holds it
         return message
     message = message.replace(repr(lease.key), quoted(lease.key))
     advice = _overrun_advice(lease)
@@ -31,18 +31,18 @@ def missing_token_reason(lease: Lease) -> str:
 
 def _overrun_advice(lease: Lease) -> str:
     """Return advice if the lock was held for longer than its fixed lease, or "" otherwise."""
-    lock = lease.lock
+    lock = lease._lock_object
     if lease.renewed or (lock is not None and lock._lease_terms.renewed):
         return ""
 
-    began_ns = min(lease.acquired_ns, lease.started_ns)
+    began_ns = min(lease.acquired_ns, lease._ttl_set_ns)
     held_ns = now_ns() - began_ns
-    allowed_ns = lease.started_ns - began_ns + lease.length_ms * 1_000_000
+    allowed_ns = lease._ttl_set_ns - began_ns + lease._ttl_ms * 1_000_000
     drift_ns = 0 if lock is None else lock._lease_terms.drift_ns
     if held_ns < allowed_ns - drift_ns:
         return ""
 
-    timeout = "a timeout of" if lease.started_ns == began_ns else "a timeout that was extended to"
+    timeout = "a timeout of" if lease._ttl_set_ns == began_ns else "a timeout that was extended to"
     return (
         f"It was held for {format_seconds(held_ns / 1e9)}, with {timeout} {format_seconds(allowed_ns / 1e9)}:"
         " pass renew=True, or a longer timeout"

@@ -56,7 +56,7 @@ class LossNotifier:
             self._callbacks[lease_ref] = (*others, on_lost), None
 
         # A lease that was handed off may have been lost before this callback was added.
-        if lease.found_lost:
+        if lease._found_lost:
             self.wake_event.wake()
         if not self._is_stopped:
             self._thread.start()
@@ -71,10 +71,10 @@ class LossNotifier:
         """
         lease_ref = weakref.ref(lease)
         entry = self._callbacks.pop(lease_ref, None)
-        if entry is not None and lease.found_lost:
+        if entry is not None and lease._found_lost:
             self._callbacks[lease_ref] = entry[0], lease
             self.wake_event.wake()
-        elif entry is not None and _wake_sleepers in entry[0] and lease.is_claimed():
+        elif entry is not None and _wake_sleepers in entry[0] and lease._is_claimed():
             self.wake_tasks_at_loss(lease)  # tasks keep waiting even if another lock adopts the lease
 
     def _wait_and_notify(self) -> None:
@@ -84,8 +84,8 @@ class LossNotifier:
     def _notify(self) -> None:
         for lease_ref, (listeners, retained_lease) in list(self._callbacks.items()):
             lease = retained_lease or lease_ref()
-            reason = "" if lease is None else lease.lost_reason
-            if lease is None or (not reason and not lease.is_claimed()):
+            reason = "" if lease is None else lease._lost_reason
+            if lease is None or (not reason and not lease._is_claimed()):
                 self._callbacks.pop(lease_ref, None)
                 continue
             if not reason or self._callbacks.pop(lease_ref, None) is None:

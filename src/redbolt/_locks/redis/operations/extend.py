@@ -51,7 +51,7 @@ def extend(
         nonlocal ends_ns
         wanted_ms = length_ms
         if not replace_ttl:
-            left_ns = lease.started_ns + lease.length_ms * 1_000_000 - now
+            left_ns = lease._ttl_set_ns + lease._ttl_ms * 1_000_000 - now
             # Add the remaining time, rounded up to whole milliseconds.
             wanted_ms += (left_ns + 999_999) // 1_000_000
         if lease.renewed:
@@ -74,7 +74,7 @@ def reacquire(lock: RedisLock, engine: Sender, caller: Caller) -> Operation[bool
 def restart_after_stall(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[None]:
     """Give a new, fixed lease its full length back, after its grant has waited for a missing replica."""
     is_fixed = lock._lock_layout.has_holders and not lease.renewed
-    if is_fixed and lease.held and replication.has_stalled(lease._engine, lease.started_ns):
+    if is_fixed and lease.held and replication.has_stalled(lease._engine, lease._ttl_set_ns):
         length_ms = lock._lease_terms.lease_ms
         with suppress(LockError):  # the caller checks whether the lease is still valid
             yield from _extend(lock, engine, lease, "acquire", lambda now: length_ms, replace_ttl=False)
@@ -152,7 +152,7 @@ def _set_ttl(
         valid_until_ns = _validity_end_ns(now, length_ms, options.drift_factor)
         write = now, length_ms, valid_until_ns, replace_ttl
         should_restore = claim_lease_restore(engine, lock._lock_spec, lease)
-        awaits_all = should_restore and can_await_all(lock._lock_spec, lease.valid_until_ns - now)
+        awaits_all = should_restore and can_await_all(lock._lock_spec, lease._expiry_ns - now)
         votes = yield from send_ttl(lock, engine, lease, writer, write, timeout_ns, awaits_all)
 
         if _is_confirmed(lock, engine, lease, votes, verb, valid_until_ns):
@@ -168,9 +168,9 @@ def _set_ttl(
 
     if writer.is_skipped:
         return False
-    lease.renew(now, length_ms, valid_until_ns)
+    lease._renew(now, length_ms, valid_until_ns)
     if lease.max_validity_ns is not None:  # a signal handler may have lowered this limit during `renew`
-        lease.shorten(now + lease.max_validity_ns)
+        lease._shorten(now + lease.max_validity_ns)
     if lease._has_unreported_cap:
         warn_if_capped(lease, valid_until_ns - now)
     if should_restore:
@@ -201,8 +201,8 @@ def _is_confirmed(
         # Send no delete here. If it arrived first, the release would find no token and report a loss.
         raise _lease_ended_error(lock, lease, verb)
     if is_gone:
-        lease.lose()
-        lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
+        lease._lose()
+        lock._lock_spec.undo(engine, lease.value, lease._maybe_written)
         message = explain_loss(lease, f"lock {lock._server_key!r} is lost: {missing_token_reason(lease)}")
         raise lock._lock_errors.LockLost(message, lock._server_key)
     return is_confirmed
@@ -210,7 +210,7 @@ def _is_confirmed(
 
 def _is_released(lease: Lease) -> bool:
     """Return whether a signal handler or another caller has begun to release the lease."""
-    return not lease.is_claimed() and not lease.found_lost
+    return not lease._is_claimed() and not lease._found_lost
 
 
 def _lease_ended_error(lock: RedisLock, lease: Lease, verb: str) -> LockError:

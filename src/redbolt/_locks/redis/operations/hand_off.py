@@ -76,7 +76,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
             return _DECLINED
 
         waiter.wake_if_other_engine(engine)
-        lease.abandon()
+        lease._abandon()
         yield from wait_for_renewal(lease, now_ns() + _RENEWAL_WAIT_NS)
 
         spec = waiter.spec
@@ -107,7 +107,7 @@ def hand_off(engine: Sender, holder_spec: LockSpec, queue: Queue, lease: Lease) 
             else:
                 # The token exchange succeeded, so deliver the lease before re-raising the exception.
                 queue.deliver(waiter, successor)
-                if votes is not None and (missed := lease.maybe_written & ~votes.maybe_written):
+                if votes is not None and (missed := lease._maybe_written & ~votes.maybe_written):
                     # Delete the old token from the nodes that missed the exchange, in case `_restore` was
                     # interrupted first.
                     holder_spec.undo(engine, lease.value, missed)
@@ -145,7 +145,7 @@ def _restore(
         node_timeout_ns = remaining_timeout_ns(holder_spec.node_timeout_ns, spent_ns)
         restored = engine.votes()
         # Record these nodes in the lease before writing to them, so that the release covers them too.
-        successor.touch(lost)
+        successor._touch(lost)
         # Use a quorum of 1. An attempt that misses its quorum is undone on every node, which would
         # delete keys that were written successfully.
         on_lost_nodes = spec._replace(quorum=1, node_timeout_ns=node_timeout_ns)

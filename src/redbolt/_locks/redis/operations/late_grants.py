@@ -6,7 +6,7 @@ That happens if an event loop is blocked, or a process is stopped. Somebody else
 from __future__ import annotations
 
 from redbolt._base.clock import now_ns
-from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.lease import GrantRecord, Lease
 from redbolt._locks.redis.operations import leases
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
 from redbolt._redis.engine import Votes
@@ -21,7 +21,7 @@ def is_expired_grant(votes: Votes) -> bool:
     return now_ns() >= votes.valid_until_ns and votes.verdict == GRANTED
 
 
-def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
+def hold_if_valid(lock: RedisLock, lease: Lease, grant: Votes | GrantRecord) -> None:
     """Register a granted lock as held, using `leases.hold`. If the grant has already expired, only store it
     in the lease, so that `discard_expired_grant` can delete its token. An expired grant is not renewed or
     reported as lost, and does not displace a later holder in this process.

@@ -28,7 +28,7 @@ from redbolt._locks.holders.generators import GeneratorStep, is_held_by_generato
 from redbolt._locks.holders.labels import call_site_label
 from redbolt._locks.holders.permits import permits_mutex
 from redbolt._locks.redis.lease.holds import Hold, Terms
-from redbolt._locks.redis.lease.lease import Lease, RenewalGuard
+from redbolt._locks.redis.lease.lease import GrantRecord, Lease, RenewalGuard
 from redbolt._locks.redis.lease.loss_notifier import OnLost, loss_notifier_for
 from redbolt._locks.redis.operations.fence import fencing_number_of, pack_fence_increment
 from redbolt._locks.redis.operations.lock_protocols import RedisLock
@@ -180,7 +180,7 @@ def has_transaction_in_flight(lease: Lease) -> bool:
     other = None if reference is None else reference()
     if other is None or lease._queue_key is None:
         return False
-    return other._is_busy and other._queue_key == lease._queue_key and not other.inherited
+    return other._is_busy and other._queue_key == lease._queue_key and not other._inherited
 
 
 # Cython implementation: `after_attempt` in _core/steps.pxi.
@@ -213,9 +213,9 @@ def _wake_deferred_waiters(lease: Lease) -> None:
 
 
 # Cython implementation: `hold` in _core/steps.pxi.
-def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
+def hold(lock: RedisLock, lease: Lease, grant: Votes | GrantRecord) -> None:
     """Record a lease as held by its caller, and start its renewal. ``grant`` is the votes of the granted
-    attempt, or the lease that another holder has handed off.
+    attempt, or what another holder has handed off.
     """
     terms = lock._lease_terms
     lease._note_grant(grant, terms.lease_ms)
@@ -230,17 +230,17 @@ def hold(lock: RedisLock, lease: Lease, grant: Votes | Lease) -> None:
         apply_extra_features(lock, lease, grant, until_ns)
 
 
-def apply_extra_features(lock: RedisLock, lease: Lease, grant: Votes | Lease, until_ns: int) -> None:
+def apply_extra_features(lock: RedisLock, lease: Lease, grant: Votes | GrantRecord, until_ns: int) -> None:
     """Apply re-entry, the fence and ``on_lost`` to a lease that `hold` has just recorded."""
     layout = lock._lock_layout
     options = lock._lock_profile.options
     if layout.is_reentrant:
         lease._note_first_hold(Hold(lock._lease_terms, until_ns))
     if options.fence:
-        assert not isinstance(grant, Lease)  # a lock with fencing is never handed off
+        assert not isinstance(grant, GrantRecord)  # a lock with fencing is never handed off
         lease._note_fence(*fencing_number_of(grant, options.quorum))
     if layout.note_grant is not None:
-        assert not isinstance(grant, Lease)
+        assert not isinstance(grant, GrantRecord)
         layout.note_grant(lease, grant)
     if lock._on_lost is not None:
         register_on_lost(lease, lock._on_lost)
@@ -284,7 +284,7 @@ def _keep_expired_lease(lock: RedisLock, previous: Lease | None, owner: int) -> 
     """
     leases = lock._own_leases
     leases.pop(owner, None)
-    if previous is None or previous.owner == owner or previous.inherited:
+    if previous is None or previous.owner == owner or previous._inherited:
         return
     if previous._was_released:
         return
@@ -304,7 +304,7 @@ def _store_permit(lock: RedisLock, lease: Lease) -> None:
         if len(leases) > _MAX_EXPIRED_HOLDERS and not (oldest := next(iter(leases.copy().values()))).held:
             remove_lease(lock, oldest)
         previous = leases.get(ANY_OWNER)
-        if previous is not None and previous is not lease and not previous.inherited:
+        if previous is not None and previous is not lease and not previous._inherited:
             previous._store(previous._caller, leases, -process.number())
         store_lease(lock, lease._caller, lease)
 
@@ -323,7 +323,7 @@ def guard_renewal(lock: RedisLock, lease: Lease) -> None:
         else:
             caller_ref = weakref.ref(lifetime, callback)
     lease._keep_lifetime_guards(lock_ref, caller_ref)
-    if lease.renewed and lease.is_claimed() and not lease._abandoned:
+    if lease.renewed and lease._is_claimed() and not lease._abandoned:
         label = b"" if lock._token_label else lease._label
         leak_warnings.expect_release(lease, lease.key, label, MethodType(is_lost, lease.renewal))
 
@@ -352,11 +352,11 @@ def abandon_orphan(
     # A block may continue in a generator, too.
     if lease is None or lease.blocks or guard.over or is_held_by_generator(lease):
         return
-    if lease._caller.lifetime() is None and not lease._abandoned and not lease.ended:
+    if lease._caller.lifetime() is None and not lease._abandoned and not lease._ended:
         leak_warnings.warn(lease, f"the {lease._caller.noun} that holds it has ended")
-    lease.abandon()
+    lease._abandon()
 
-    lock = lease.lock
+    lock = lease._lock_object
     # Nobody is left to retry the release.
     if lock is not None and lease._is_of_block and lease.release_unknown:
         remove_lease(lock, lease)
@@ -378,7 +378,7 @@ def _abandon_after_generator(lease_ref: weakref.ref[Lease]) -> None:
 
 def _drop_expired_orphans(lock: RedisLock) -> None:
     for lease in lock._own_leases.copy().values():
-        if lease._caller.lifetime() is None and not lease.blocks and now_ns() >= lease.valid_until_ns:
+        if lease._caller.lifetime() is None and not lease.blocks and now_ns() >= lease._expiry_ns:
             remove_lease(lock, lease)
 
 
@@ -397,7 +397,7 @@ def watch_for_loss(lease: Lease) -> None:
 def run_loss_callbacks(lease: Lease, reason: str) -> None:
     """Call every ``on_lost`` callback of a lease, even if a callback raises."""
     with ExitStack() as calls:
-        for on_lost in reversed(lease.listeners):
+        for on_lost in reversed(lease._listeners):
             calls.callback(on_lost, lease, reason)
 
 
@@ -427,7 +427,7 @@ def _undo(lock: RedisLock, lease: Lease, sender: Sender, spec: LockSpec) -> None
         _wake_deferred_waiters(lease)
 
     if lease.value:
-        spec.undo(sender, lease.value, lease.maybe_written)
+        spec.undo(sender, lease.value, lease._maybe_written)
         forget(lock, lease)
         note_release(lease)
     elif votes is not None and votes.verdict == GRANTED:
@@ -463,7 +463,7 @@ def end_sole_block(lock: RedisLock, caller: Caller | None = None) -> Block[Lease
     lease: Lease | None = lease_of(lock, caller)
     if lease is None or lease is not block.lease or lease.owner != caller.owner:
         return None
-    if lease.release_unknown or now_ns() >= lease.valid_until_ns:
+    if lease.release_unknown or now_ns() >= lease._expiry_ns:
         return None
     forget_block(lock, block)
     return block
@@ -477,19 +477,19 @@ def begin_release(lock: RedisLock, lease: Lease, sender: Sender) -> RequestField
     """Detach a lease from its holder, and return the arguments of the request that deletes its token.
 
     Return None, and change nothing, if the release needs the general path: there are waiters, the lease
-    belongs to another engine, or `Lease.begin_release` declines.
+    belongs to another engine, or `Lease._begin_release` declines.
     """
     queue = queue_of(lease) if lease._table.queues else None
     if queue is not None and queue.waiters:
         return None
-    if lease._engine is not lock._lock_engine or not lease.begin_release():
+    if lease._engine is not lock._lock_engine or not lease._begin_release():
         return None
     forget(lock, lease)
 
     command, arguments = lock._lock_layout.release(lease)
     settings = lock._lock_profile.settings
     votes = votes_of_release(queue, sender)
-    written = lease.maybe_written
+    written = lease._maybe_written
     return votes, command, lease.key, arguments, settings.quorum, settings.node_timeout_ns, written
 
 
@@ -521,9 +521,9 @@ def note_release(lease: Lease) -> None:
     queue = queue_of(lease) if lease._table.queues else None
     if queue is None or queue.ticket is None:  # otherwise the server-side queue ensures fairness
         if queue is not None and queue.handoffs:
-            add_to_streak(lease.lock, 1 + queue.handoffs, queue.turn_began_ns)
+            add_to_streak(lease._lock_object, 1 + queue.handoffs, queue.turn_began_ns)
         else:
-            add_to_streak(lease.lock, 1, lease.acquired_ns)
+            add_to_streak(lease._lock_object, 1, lease.acquired_ns)
     if queue is not None and (queue.waiters or queue.ticket or queue.handoffs):
         queue.note_release()
 
@@ -598,8 +598,8 @@ def _unregister(lease: Lease) -> None:
 
 def interrupt_release(lock: RedisLock, lease: Lease) -> None:
     """Give the lease back to its holder after an unfinished release, so that the release can be retried."""
-    if lease.release_unknown and not lease.ended and not lease.in_transaction and not lease.inherited:
-        lease.abandon()
+    if lease.release_unknown and not lease._ended and not lease.in_transaction and not lease._inherited:
+        lease._abandon()
         keep_for_retry(lock, lease)
         note_release(lease)
 

@@ -51,7 +51,7 @@ def lease_of_other_caller(lock: RedisLock, caller: Caller) -> Lease | None:
 
     registered = lock._lock_profile.registry.leases_of(lock._server_key)
     for lease in (*registered, *lock._own_leases.copy().values()):
-        if lease.owner not in (caller.owner, 0) and lease.is_claimed() and lease.lock is lock:
+        if lease.owner not in (caller.owner, 0) and lease._is_claimed() and lease._lock_object is lock:
             return lease
     return None
 
@@ -60,7 +60,7 @@ def is_held_by_anybody(lock: RedisLock) -> bool:
     """Return whether this object has a lease that was not released."""
     caller = lock._current_caller()
     own_lease = lease_of(lock, caller)
-    return (own_lease is not None and own_lease.is_claimed()) or lease_of_other_caller(
+    return (own_lease is not None and own_lease._is_claimed()) or lease_of_other_caller(
         lock, caller
     ) is not None
 
@@ -80,7 +80,7 @@ def require_lease(lock: RedisLock, lease: Lease | None, verb: str) -> Lease:
             f"cannot {verb} lock {key!r}: its transaction is still open, and releases the lock when it ends",
             key,
         )
-    if lease.inherited:
+    if lease._inherited:
         raise errors.LockNotOwned(
             f"cannot {verb} lock {key!r}: it is held by the parent of this process", key
         )

@@ -121,10 +121,10 @@ def _check_token(lock: RedisLock, engine: Sender, lease: Lease) -> Operation[boo
 
 def _record_loss(lock: RedisLock, engine: Sender, lease: Lease, votes: Votes) -> None:
     """Mark the lease as lost, and delete its token from the minority of nodes that may still have it."""
-    lease.lose()
+    lease._lose()
     # Skip the nodes that refused: a new holder may have acquired the lock there with the same ``token=``.
     refused = sum(1 << index for index, (vote, _) in enumerate(votes.outcomes()) if vote == NO)
-    if remaining := lease.maybe_written & ~refused:
+    if remaining := lease._maybe_written & ~refused:
         lock._lock_spec.undo(engine, lease.value, remaining)
     explain_loss(lease, f"lock {lock._server_key!r} is lost: {missing_token_reason(lease)}")
 

@@ -84,12 +84,12 @@ def _write_count(
         valid_until_ns = validity_end_ns(started_ns, length_ms, drift)
         write = started_ns, length_ms, valid_until_ns, may_shorten
         should_restore = spec.quorum > 1 and claim_lease_restore(engine, spec, lease)
-        awaits_all = should_restore and can_await_all(spec, lease.valid_until_ns - started_ns)
+        awaits_all = should_restore and can_await_all(spec, lease._expiry_ns - started_ns)
         votes = yield from send_ttl(lock, engine, lease, writer, write, timeout_ns, awaits_all)
 
         if votes.verdict == GRANTED and votes.ended_ns < valid_until_ns:
             if writer is None or not writer.is_skipped:
-                lease.renew(started_ns, length_ms, valid_until_ns)
+                lease._renew(started_ns, length_ms, valid_until_ns)
             if should_restore:
                 yield from restore_lease(lock, engine, lease, votes, length_ms)
             _update_watchdog(lock, lease, terms, until_ns)
@@ -213,7 +213,7 @@ def _new_hold(lock: RedisLock, lease: Lease) -> Hold:
     engine = lock._lock_engine
     if lease._engine is not engine and replication.needs_own_replicas(engine, lease._engine):
         covering = None  # these replicas have not confirmed the lease yet
-    if covering is None or lease.length_ms < terms.lease_ms or not lock._lock_steps.is_held(lease):
+    if covering is None or lease._ttl_ms < terms.lease_ms or not lock._lock_steps.is_held(lease):
         return _hold_from((terms, until_ns, 0, on_lost, False))
     if covering.until_ns < until_ns:  # a local hold restarts neither the lease nor max_hold
         until_ns = covering.until_ns
@@ -223,7 +223,7 @@ def _new_hold(lock: RedisLock, lease: Lease) -> Hold:
 def _is_listening(lock: RedisLock, lease: Lease) -> bool:
     """Return whether a loss of the lease already calls this lock object's ``on_lost``."""
     terms = lock._lease_terms
-    return lease.lock is lock or any(
+    return lease._lock_object is lock or any(
         hold.terms is terms and hold.on_lost is not None for hold in lease.holds or ()
     )
 
@@ -290,8 +290,8 @@ def _update_watchdog(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int)
     """Make the watchdog follow a result of `_combine_holds`."""
     current = lease.renewal_terms
     if current is not terms and (current is None or current[:3] != terms[:3]):
-        lease.stop_renewal()
-        if terms.renewed or lease.listeners:
+        lease._stop_renewal()
+        if terms.renewed or lease._listeners:
             renew_with_terms(lock, lease, terms, until_ns)
     elif terms.renewed and lease.renewal is not None:
         lease.renewal.bound(until_ns)
@@ -302,26 +302,26 @@ def renew_with_terms(lock: RedisLock, lease: Lease, terms: Terms, until_ns: int)
     either renews the lease or only monitors its expiry.
     """
     options = lock._lock_profile.options
-    started_ns = lease.started_ns
-    length_ms = lease.length_ms
-    valid_until_ns = lease.valid_until_ns
+    grant = lease._as_grant()
+    length_ms = lease._ttl_ms
 
     if terms.renewed:
         replication.warn_if_renewals_are_unconfirmed(lock, lease)
 
     settings = settings_for(type(lock._lock_layout), terms, options.quorum, options.node_timeout_ns)
-    renewal = leases.renew(lease, terms, settings, lease, until_ns)
+    renewal = leases.renew(lease, terms, settings, grant, until_ns)
 
     # The lengths differ if the lease was extended, or was acquired through another lock object.
     if length_ms != terms.lease_ms:
-        renewal.note(started_ns, length_ms, valid_until_ns)
+        renewal.note(grant.started_ns, length_ms, grant.valid_until_ns)
     cap_ns = lease.max_validity_ns
     if cap_ns is not None:
         renewal.note_unanswered(cap_ns)
-        renewal.shorten(max(valid_until_ns, renewal.started_ns + cap_ns))  # it may have renewed already
+        # It may have renewed already.
+        renewal.shorten(max(grant.valid_until_ns, renewal.started_ns + cap_ns))
 
 
 def _mark_lost(lock: RedisLock, engine: Sender, lease: Lease) -> None:
     """Mark a lease as lost, and delete its token from any server that still has it."""
-    lease.lose()
-    lock._lock_spec.undo(engine, lease.value, lease.maybe_written)
+    lease._lose()
+    lock._lock_spec.undo(engine, lease.value, lease._maybe_written)

@@ -33,15 +33,15 @@ def report_interrupt(lock: Source, lease: Lease, has_expired: bool = False) -> N
         return
     lease._note_end_event(EndEvent.SENT)
 
-    is_lost = has_expired or lease.found_lost or (not lease.ended and now_ns() >= lease.valid_until_ns)
+    is_lost = has_expired or lease._found_lost or (not lease._ended and now_ns() >= lease._expiry_ns)
     renewals = 0 if lease.renewal is None else lease.renewal.renewed
     report("lost" if is_lost else "released", lock, lease.acquired_ns, renewals, is_release=True)
 
 
 def report_loss(lock: RedisLock, lease: Lease) -> None:
     """Log and count a loss once, when the holder is told of it, since the holder may now skip the release."""
-    reason = lease.lost_reason
-    if not reason or lease.inherited:
+    reason = lease._lost_reason
+    if not reason or lease._inherited:
         return
     message = explain_loss(lease, f"lock {lease.key!r} is lost: {reason}")
     if lease._end_event is EndEvent.DUE and not is_notifying():
@@ -79,7 +79,7 @@ class ReleaseReport:
         self._snapshots: list[_ReleaseSnapshot] = []
         for lock, lease in held:
             if lease is not None and lease.count == 1 and lease._end_event is not EndEvent.SENT:
-                is_lost = not lock._lock_steps.is_held(lease) and bool(lease.lost_reason)
+                is_lost = not lock._lock_steps.is_held(lease) and bool(lease._lost_reason)
                 lease._note_end_event(None)  # stop `report_interrupt` from reporting the same release
                 self._snapshots.append(
                     _ReleaseSnapshot(lock, lease, lease.acquired_ns, lease.renewal, is_lost)
@@ -98,7 +98,7 @@ class ReleaseReport:
         """
         for lock, lease, *_ in self._snapshots:
             lease._note_end_event(EndEvent.DUE)
-            if not lease.is_claimed():
+            if not lease._is_claimed():
                 report_interrupt(lock, lease)
 
     def run_and_report[T](self, operation: Operation[T]) -> Operation[T]:

@@ -38,8 +38,8 @@ def restore_lease(
     def may_write(node: int) -> bool:
         nonlocal written
         written |= node
-        lease.touch(node)
-        return lease.is_claimed()
+        lease._touch(node)
+        return lease._is_claimed()
 
     spec = lock._lock_spec._replace(lease_ms=length_ms)
     try:
@@ -47,7 +47,7 @@ def restore_lease(
     finally:
         # If another thread or task released the lease in the meantime, delete the restored keys again.
         # Leave the other keys to the release, which reports a loss if it finds none.
-        if written and not lease.is_claimed() and not lease.inherited:
+        if written and not lease._is_claimed() and not lease._inherited:
             spec.undo(engine, lease.value, written)
 
 

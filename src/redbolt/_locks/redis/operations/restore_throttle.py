@@ -46,7 +46,7 @@ def claim_lease_restore(engine: Sender, spec: LockSpec, lease: Lease) -> bool:
         return False
 
     was_just_written = (
-        now_ns() < lease.acquired_ns + _RESTORE_INTERVAL_NS and not available & ~lease.maybe_written
+        now_ns() < lease.acquired_ns + _RESTORE_INTERVAL_NS and not available & ~lease._maybe_written
     )
     return not was_just_written and claim_restore(lease.key, lease.value)
 

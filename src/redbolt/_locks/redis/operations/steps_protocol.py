@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 
     from redbolt._locks.holders.blocks import Block
     from redbolt._locks.holders.callers import Caller
-    from redbolt._locks.redis.lease.lease import Lease
+    from redbolt._locks.redis.lease.lease import GrantRecord, Lease
     from redbolt._locks.redis.operations.lock_protocols import BlockingLock, RedisLock
     from redbolt._locks.redis.profile.options import AcquireOptions
     from redbolt._locks.redis.waiting.queue import Queue
@@ -62,7 +62,7 @@ class LockSteps(Protocol):
     def after_attempt(
         self, lock: RedisLock, lease: Lease, pipelined: PipelinedCommands | None = None, /
     ) -> bool: ...
-    def hold(self, lock: RedisLock, lease: Lease, grant: Votes | Lease, /) -> None: ...
+    def hold(self, lock: RedisLock, lease: Lease, grant: Votes | GrantRecord, /) -> None: ...
 
     # ---- blocks ----
 

@@ -22,7 +22,7 @@ __all__ = ["adopt", "hand_over"]
 def _offer(lock: RedisLock, lease: Lease) -> None:
     """Detach a lease from its holder without ending it."""
     leases.forget(lock, lease)
-    lease.offer(_kind_of(lock))
+    lease._offer(_kind_of(lock))
     drop_holds_if_released(lease)
 
 
@@ -34,7 +34,7 @@ def hand_over(lock: RedisLock, lease: Lease) -> None:
             f"cannot hand over lock {key!r}: this lease is not held by this caller", key
         )
     if not lease.held:
-        message = explain_loss(lease, f"cannot hand over lock {key!r}: {lease.lost_reason}")
+        message = explain_loss(lease, f"cannot hand over lock {key!r}: {lease._lost_reason}")
         raise lock._lock_errors.LockLost(message, key)
 
     try:
@@ -50,18 +50,18 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
     key = lock._server_key
     errors = lock._lock_errors
     previous = lease_of(lock, caller)
-    if lease.offered is None:
+    if lease._offered is None:
         raise errors.LockError(
             f"this lease of lock {lease.key!r} was not handed over: its holder must call lease.hand_over()"
             " first",
             lease.key,
         )
-    if lease.key != key or lease.offered not in (None, _kind_of(lock)):
+    if lease.key != key or lease._offered not in (None, _kind_of(lock)):
         raise ValueError(f"the lease of {quoted(lease.key)} does not belong to lock {quoted(key)}")
     if previous is not None and previous.held:
         raise errors.LockError(f"cannot adopt the lease: this caller already holds lock {key!r}", key)
 
-    if not lease.take_over(caller.owner):
+    if not lease._take_over(caller.owner):
         raise errors.LockError(f"another holder has adopted this lease of lock {key!r}", key)
     try:
         # Drop the previous holder's loss notification. From now on, a loss is reported to the adopting lock.
@@ -81,7 +81,7 @@ def adopt(lock: RedisLock, caller: Caller, lease: Lease) -> None:
 
     if not lease.held:
         leases.forget(lock, lease)
-        message = explain_loss(lease, f"cannot adopt the lease of lock {key!r}: {lease.lost_reason}")
+        message = explain_loss(lease, f"cannot adopt the lease of lock {key!r}: {lease._lost_reason}")
         raise errors.LockLost(message, key)
 
 

@@ -142,7 +142,7 @@ def _shorten(
     # After this many such losses, no quorum is left.
     for _ in range(node_count - request.quorum + 1):
         yield from _repeat_present_ttl(lock, lease, writer, request, write)
-        if first.verdict != GRANTED or not lease.is_claimed():
+        if first.verdict != GRANTED or not lease._is_claimed():
             return first
 
         confirming = [index for index, (vote, _) in enumerate(first.outcomes()) if vote == YES]
@@ -164,10 +164,10 @@ def _repeat_present_ttl(
     """Send the first write of the shortening ``request``, and leave the replies in its votes."""
     started_ns, length_ms, valid_until_ns, _ = write
     # Without scripts or PTTL, a late copy of this write replaces the TTL. So it must not be the short one.
-    elapsed_ms = (started_ns - lease.started_ns) // 1_000_000
-    present_ms = max(length_ms, lease.length_ms - elapsed_ms)
+    elapsed_ms = (started_ns - lease._ttl_set_ns) // 1_000_000
+    present_ms = max(length_ms, lease._ttl_ms - elapsed_ms)
     command, args = lock._lock_layout.extend(lease, present_ms, False)
-    lease.shorten(valid_until_ns)
+    lease._shorten(valid_until_ns)
     _await_all(request.votes, lease)
 
     if request.command is command.fallback:
@@ -191,19 +191,19 @@ def _send_exact_ttl(
     votes = request.votes
     if writer is not None:
         writer.begin_shortening(lease, started_ns, valid_until_ns)
-    lease.shorten(valid_until_ns)
+    lease._shorten(valid_until_ns)
     try:
         yield request
         if _may_run_late(votes) and not (ignores_minority and votes.verdict == GRANTED):
-            lease.note_unanswered(started_ns, valid_until_ns)
+            lease._note_unanswered(started_ns, valid_until_ns)
         elif votes.verdict == UNDECIDED and lease.renewal is not None and lease.renewal.busy:
             # An earlier renewal still waits for replicas. Its TTL is replaced, so it must not count.
-            lease.renew(started_ns, length_ms, min(valid_until_ns, lease.valid_until_ns))
+            lease._renew(started_ns, length_ms, min(valid_until_ns, lease._expiry_ns))
     except BaseException:
-        lease.note_unanswered(started_ns, valid_until_ns)
-        lease.shorten(valid_until_ns)
+        lease._note_unanswered(started_ns, valid_until_ns)
+        lease._shorten(valid_until_ns)
         raise
-    lease.shorten(valid_until_ns)  # a signal handler may have extended the lease meanwhile
+    lease._shorten(valid_until_ns)  # a signal handler may have extended the lease meanwhile
 
 
 def _may_run_late(votes: Votes) -> bool:

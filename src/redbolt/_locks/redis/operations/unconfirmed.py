@@ -69,7 +69,7 @@ class _PendingRelease:
         """
         if len(self.lease._engine.nodes) > 1:
             return now_ns() >= self.deadline_ns
-        return now_ns() >= self.sent_ns + self.lease.length_ms * 1_000_000
+        return now_ns() >= self.sent_ns + self.lease._ttl_ms * 1_000_000
 
     @property
     def deadline_ns(self) -> int:
@@ -247,7 +247,7 @@ def _report_loss(release: _PendingRelease) -> None:
     lock = release.lock
     lease = release.lease
     lease._note_late_loss()
-    reason = lease.found_lost
+    reason = lease._found_lost
     log_loss(lease, f"lock {quoted(lease.key)} was lost before it was released: {reason}")
 
     if events.observers:

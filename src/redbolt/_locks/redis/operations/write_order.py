@@ -229,7 +229,7 @@ class Writer:
         if self._write is None:
             return
         lease, started_ns, valid_until_ns = self._write
-        lease.note_unanswered(started_ns, valid_until_ns)
+        lease._note_unanswered(started_ns, valid_until_ns)
 
     def backoff_if_queued(self, votes: Votes, began_ns: int, node_timeout_ns: EncodedTimeout) -> Sleep | None:
         """Return the backoff before retrying a write that failed because it was queued behind another, such

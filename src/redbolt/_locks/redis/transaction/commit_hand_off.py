@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from redbolt._base import process
 from redbolt._base.clock import now_ns
-from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.lease import GrantRecord, Lease
 from redbolt._locks.redis.transaction.commands import CommandArguments
 from redbolt._locks.redis.waiting.queue import Queue
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands, Waiter
@@ -15,15 +13,6 @@ from redbolt._redis.engine.drivers import Sender
 from redbolt._redis.protocol.quorum import validity_end_ns
 
 __all__ = ["CommitHandOff"]
-
-
-class _HandOffGrant(NamedTuple):
-    """The subset of `Votes` that is needed to create a `Lease` for a lock that a commit has handed off."""
-
-    token: bytes
-    started_ns: int
-    valid_until_ns: int
-    maybe_written: int = 1
 
 
 class CommitHandOff:
@@ -73,7 +62,7 @@ class CommitHandOff:
             if now_ns() < until_ns:
                 if pipelined is not None and pipelined is waiter.pipelined:
                     pipelined.receive(self.token, votes)
-                grant = _HandOffGrant(self.token, votes.started_ns, until_ns)
+                grant = GrantRecord(self.token, votes.started_ns, until_ns, maybe_written=1)
                 self.lease = Lease(waiter.spec.key, waiter.spec.lease_ms, grant)
         return self.lease is not None and waiter.generation == process.generation
 

@@ -156,7 +156,7 @@ class HeldLocks:
             spec = lock._lock_spec
             votes = yield from retry_while_redirected(engine, spec, lock._lock_layout.is_owner(lease), reads)
             if votes.verdict == REFUSED:
-                lease.lose()
+                lease._lose()
             elif votes.verdict != GRANTED:
                 raise unavailable_error(engine, votes, spec, "cannot read the data of")
 
@@ -170,11 +170,11 @@ class HeldLocks:
         """Raise LockError if the user's code has forked, or has reacquired a lock without releasing it."""
         errors = self.lock._lock_errors
         for lock, lease in self.held:
-            if not lock._lock_steps.is_held(lease) and lease.inherited:
+            if not lock._lock_steps.is_held(lease) and lease._inherited:
                 raise errors.LockNotOwned(
                     f"the transaction on lock {lease.key!r} belongs to the parent of this process", lease.key
                 )
-            if lease.count > 1 and (reason := lease.lost_reason):  # a lost lease needs no release
+            if lease.count > 1 and (reason := lease._lost_reason):  # a lost lease needs no release
                 message = explain_loss(
                     lease, f"lock {lease.key!r} was lost, and nothing was written: {reason}"
                 )
@@ -294,7 +294,7 @@ class HeldLocks:
             return
 
         if commit.state is NOT_WRITTEN and len(self.held) == 1:
-            self.lease.lose()
+            self.lease._lose()
         self.abort(engine)
 
     def _restore_leases(self) -> None:
@@ -338,10 +338,10 @@ class HeldLocks:
         elif lease not in self._ended_leases and lease.generation == process.generation:
             spec = lock._lock_spec
             hand_off = self.hand_offs.get(lease)
-            is_lost = not lease.ended and now_ns() >= lease.valid_until_ns
+            is_lost = not lease._ended and now_ns() >= lease._expiry_ns
             lease._note_ended()
             if hand_off is None or not hand_off.token:
-                spec.undo(engine, lease.value, lease.maybe_written)
+                spec.undo(engine, lease.value, lease._maybe_written)
             elif hand_off.lease is None:
                 # The key may hold our token or the next waiter's. Delete either in a single script, so that
                 # the commit cannot run between two separate deletes.

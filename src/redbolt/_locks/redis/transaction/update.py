@@ -308,7 +308,7 @@ class Update:
             return None
         batch = Batch(first)
         commit = first._commit
-        until_ns = (now_ns() + lease.valid_until_ns) // 2  # slow functions must not use up the lease
+        until_ns = (now_ns() + lease._expiry_ns) // 2  # slow functions must not use up the lease
         for waiter, entry, update in waiters:
             if now_ns() >= until_ns or (data := batch.view(entry.call, stored)) is None:
                 break

@@ -199,7 +199,7 @@ class Queue:
         lease = (
             self.lease if self.registry is not None and self.registry_key[0] in self.registry.leases else None
         )
-        return lease is not None and ((lease._is_busy and not lease.inherited) or lease.held)
+        return lease is not None and ((lease._is_busy and not lease._inherited) or lease.held)
 
     def is_held_in_process(self) -> bool:
         """Return whether a valid lease is held in this process."""
@@ -325,7 +325,7 @@ class Queue:
         # The list is cleared only after the loop, so that an interrupted call can be retried.
         for lease in list(waiter.handed_leases):
             lease._note_ended()
-            waiter.spec.undo(sender or waiter.engine or self.engine, lease.value, lease.maybe_written)
+            waiter.spec.undo(sender or waiter.engine or self.engine, lease.value, lease._maybe_written)
             self.note_release()
         waiter.handed_leases.clear()
 

@@ -69,7 +69,7 @@ from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.long_waits import FIRST_CHECK_NS, LongWaitMonitor
 from redbolt._base.retry import Retry, jitter
-from redbolt._locks.redis.lease.lease import Lease
+from redbolt._locks.redis.lease.lease import GrantRecord
 from redbolt._locks.redis.waiting.crowds import RaceCounter, crowd_of
 from redbolt._locks.redis.waiting.key_watch import KeyWatch, exponential_backoff_ns
 from redbolt._locks.redis.waiting.lock_registry import MIN_STREAK_ACQUISITIONS, MIN_STREAK_NS
@@ -114,7 +114,7 @@ __all__ = [
     "leave_queues",
 ]
 
-type GrantCallback = Callable[[Votes | Lease], None]
+type GrantCallback = Callable[[Votes | GrantRecord], None]
 
 _log = logging.getLogger("redbolt")
 _MS: Final = 1_000_000
@@ -187,7 +187,7 @@ class WaitOptions(NamedTuple):
     Attributes:
         retry: the number of attempts, and the backoff to use if no server reports key changes.
         on_grant: a callback that runs as soon as the lock is acquired. It receives the votes of the
-            successful attempt, or the lease that was handed to the caller.
+            successful attempt, or the grant that was handed to the caller.
         started_ns: when the acquire began.
         deadline_ns: when the waiting ends; None for never.
         token: the caller's own token, or None to generate a token for each attempt.
@@ -290,7 +290,7 @@ class WaitLoop:
                 if waiter.generation != process.generation:
                     self._join_after_fork()
                 if waiter.handed_leases and waiter.claim_lease():
-                    self._on_grant(waiter.handed_leases[0])
+                    self._on_grant(waiter.handed_leases[0]._as_grant())
                     waiter.accepted = True
                     return True
                 if waiter.dismissed:

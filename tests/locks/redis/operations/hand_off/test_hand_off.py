@@ -100,7 +100,7 @@ def test_hand_off_is_a_single_write_per_server(
     with timing_check():
         assert lease.left() > 19 - TOLERANCE
     section.leave()
-    assert holder.lease.ended
+    assert holder.lease._ended
     assert not holder.lease.held
 
 
@@ -130,7 +130,7 @@ def test_reentrant_hand_off_leaves_one_owner_with_a_hold_count_of_one(
         assert 0 < ttl_ms <= 20_000
         with timing_check():
             assert ttl_ms > 19_000 - 1000 * TOLERANCE
-        assert old.ended
+        assert old._ended
         section.leave()
         assert waiters.end() == [True]
         assert_no_keys_left([node])
@@ -224,7 +224,7 @@ def test_handed_off_lease_starts_before_the_write_is_sent(engine_kind: str, valk
         lease = section.inside()
         holder.releasing.result()
         assert lease.token == token_on(valkey)
-        assert before <= lease.started_ns <= written
+        assert before <= lease._ttl_set_ns <= written
         assert lease.left() < 7
         section.leave()
         waiters.end()

@@ -61,7 +61,7 @@ def test_leases_that_are_never_released_do_not_pile_up(valkey, thread_local):
     for _ in range(20):
         assert lock.acquire()
         leases.append(weakref.ref(lock.lease))
-        lock.lease.shorten(1)
+        lock.lease._shorten(1)
         raw(valkey, "DEL", "name")
     assert count_alive(leases) == 1
 
@@ -123,7 +123,7 @@ def test_a_late_release_of_a_multi_lock_leaves_the_next_holder_alone(valkey):
         assert multi.acquire()
 
     for lock in multi.locks:
-        lock.lease.shorten(1)
+        lock.lease._shorten(1)
     in_a_thread(next_holder)
     with pytest.raises(LockLost):
         multi.release()

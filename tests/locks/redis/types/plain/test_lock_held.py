@@ -45,7 +45,7 @@ def test_lease_exposes_key_token_and_length(servers: LockServers) -> None:
         lease = lock.lease
         assert isinstance(lease, redbolt.Lease)
         assert lease.key == b"p:orders"
-        assert lease.length_ms == 10_000
+        assert lease._ttl_ms == 10_000
         assert servers.token(lock) == lease.token
         assert lease.held
         assert lease.token.decode() not in repr(lease)
@@ -147,14 +147,14 @@ def test_extend_adds_to_remaining_ttl(any_servers: LockServers, clock: Callable[
     lock = any_servers.lock(timeout=100)
     lock.acquire()
     token = any_servers.token(lock)
-    acquired_ns = lock.lease.started_ns
+    acquired_ns = lock.lease._ttl_set_ns
     clock(40)
     assert lock.extend(50) is True
-    used_ms = (lock.lease.started_ns - acquired_ns) / 1e6
+    used_ms = (lock.lease._ttl_set_ns - acquired_ns) / 1e6
     any_servers.expect_ttl(105, 110.001)
     assert 105 < lock.left() <= 110 * 0.99 - 0.001
     assert any_servers.token(lock) == token
-    assert 150_000 - used_ms - 1 <= lock.lease.length_ms <= 110_001
+    assert 150_000 - used_ms - 1 <= lock.lease._ttl_ms <= 110_001
 
 
 @each_api

@@ -133,6 +133,6 @@ def test_a_redlock_leaves_the_queue_without_the_watchdog(contenders, monkeypatch
     holder = contenders.holder()
     # Mark all nodes as possibly holding the token. Otherwise, if the quorum formed without the node that
     # stores the queue, the release would skip that node.
-    holder.do(lambda: holder.lock.lease.touch((1 << len(contenders.nodes)) - 1))
+    holder.do(lambda: holder.lock.lease._touch((1 << len(contenders.nodes)) - 1))
     monkeypatch.setattr(type(holder.lock._lock_engine), "undo", lambda *arguments: None)
     contenders.assert_served_in_order(holder)
