@@ -115,6 +115,10 @@ class Caller:
         # Tasks of a running event loop share the thread, and waiting would block them all.
         return lease.count > lease.blocks or is_inside(lease) or running_loop() is not None
 
+    def owns(self, lease: AnyLease) -> bool:
+        """Return whether a lease, valid or not, belongs to this caller and to its running code."""
+        return lease.owner == self.owner and self.is_inside(lease)
+
     def note_request(self, lease: AnyLease) -> None:
         """Record for which task or request this thread has acquired a reentrant lock."""
         note_request(lease, self.owner)

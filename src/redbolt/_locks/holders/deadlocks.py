@@ -49,7 +49,7 @@ class _LeaseSnapshot:
     def leases_of(self, caller: Caller) -> Iterator[AnyLease]:
         """Yield the leases of the running caller and of its database transaction."""
         for lease in *self._leases_held_by(caller.owner), *caller.reentrant.copy().values():
-            if lease.owner == caller.owner and caller.is_inside(lease):
+            if caller.owns(lease):
                 yield lease
         yield from self._leases_held_by(current_request(caller.owner))
 

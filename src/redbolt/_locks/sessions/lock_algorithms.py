@@ -156,9 +156,9 @@ class SessionLock(SessionBase):
         if claim is None or claim.grant.is_inherited:
             return None
         if claim.held:
-            return claim if self._belongs_to_caller(claim, caller) else None
+            return claim if caller.owns(claim) else None
 
-        if self._is_reentrant and not claim.is_disowned and self._belongs_to_caller(claim, caller):
+        if self._is_reentrant and not claim.is_disowned and caller.owns(claim):
             raise self._lost_error(claim, claim._lost_reason)
         claim.grant.abandon()
         return None
@@ -183,14 +183,11 @@ class SessionLock(SessionBase):
         if self._max_hold is not None:
             grant.max_hold_deadline_ns = now_ns() + int(self._max_hold * 1e9)
 
-    def _belongs_to_caller(self, claim: Claim, caller: Caller) -> bool:
-        return claim.owner == caller.owner and caller.is_inside(claim)
-
     def _find_claim(self, caller: Caller, *kinds: str) -> Claim | None:
         """Return the caller's claim on this lock, through any lock object, if its kind is in ``kinds``."""
         for kind in kinds:
             claim = _claims.get((self._lock_identity, caller.owner, kind))
-            if claim is not None and claim.held and self._belongs_to_caller(claim, caller):
+            if claim is not None and claim.held and caller.owns(claim):
                 return claim
         return None
 

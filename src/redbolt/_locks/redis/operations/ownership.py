@@ -39,7 +39,7 @@ def lease_of_caller(lock: RedisLock, caller: Caller) -> Lease | None:
 def is_held_by(caller: Caller, lease: Lease, is_held: Callable[[Lease], bool] = attrgetter("held")) -> bool:
     """Return whether a lease is valid and belongs to the caller. A lock's steps have a faster ``is_held``."""
     # Read `held` last, because another thread may be exiting the lease's ``with`` block.
-    return lease.owner == caller.owner and (not lease.blocks or caller.is_inside(lease)) and is_held(lease)
+    return caller.owns(lease) and is_held(lease)
 
 
 def lease_of_other_caller(lock: RedisLock, caller: Caller) -> Lease | None:
