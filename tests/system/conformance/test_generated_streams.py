@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 import redbolt.asyncio
+from redbolt import Lease
 from redbolt._base.clock import now_ns
 from redbolt._locks.holders import periodic_checks
 from tests.system.conformance.cases import block_rule
@@ -264,8 +265,8 @@ class Stream:
             await stream.aclose()
 
     def seconds_left(self):
-        ends = [lease._expiry_ns for lease in self.leases]
-        return [((end() if callable(end) else end) - now_ns()) / 1e9 for end in ends]
+        ends = [each._expiry_ns if isinstance(each, Lease) else each.valid_until_ns() for each in self.leases]
+        return [(end - now_ns()) / 1e9 for end in ends]
 
     async def let_a_renewal_pass(self):
         """Wait until each lease is renewed or has its warning. A further jump of the clock would overtake the
