@@ -29,7 +29,8 @@ cdef void notify(
     cdef size_t length = <size_t>value if event_type == MESSAGE else 0
     if cs.events.length < MAX_EVENT_BYTES and buffer_reserve(&cs.events, sizeof(event) + length):
         buffer_append(&cs.events, <char*>&event, sizeof(event))
-        buffer_append(&cs.events, message, length)
+        if message != NULL:
+            buffer_append(&cs.events, message, length)
     else:
         cs.overflowed |= bit_of(node)
 
