@@ -42,10 +42,12 @@ _MOVED_MODULES: Final = {
     "redbolt._clients.valkey_errors": "redbolt._redis.clients.valkey_errors",
     "redbolt._clients.verify_flags": "redbolt._redis.clients.verify_flags",
     "redbolt._engine.choice": "redbolt._redis.engine.choice",
+    "redbolt._engine.drivers": "redbolt._redis.engine.drivers",
     "redbolt._engine.event_loop": "redbolt._redis.engine.event_loop",
     "redbolt._engine.registry": "redbolt._redis.engine.registry",
     "redbolt._holders.labels": "redbolt._locks.holders.labels",
     "redbolt._holders.tasks": "redbolt._locks.redis.lease.loss_async",
+    "redbolt._limiter.rules": "redbolt._services.limiter.rules",
     "redbolt._local.cluster": "redbolt._tools.local.cluster",
     "redbolt._local.isolation": "redbolt._tools.local.isolation",
     "redbolt._local.node": "redbolt._tools.local.node",
@@ -59,6 +61,7 @@ _MOVED_MODULES: Final = {
     "redbolt._redis.client_errors": "redbolt._redis.clients.valkey_errors",
     "redbolt._redis.client_keys": "redbolt._redis.clients.key_names",
     "redbolt._redis.cluster": "redbolt._redis.clients.cluster",
+    "redbolt._redis.command_definition": "redbolt._redis.protocol.command_definition",
     "redbolt._redis.dialer": "redbolt._redis.clients.dialer",
     "redbolt._redis.glide": "redbolt._redis.clients.glide",
     "redbolt._redis.sentinel": "redbolt._redis.clients.sentinel",
@@ -66,6 +69,7 @@ _MOVED_MODULES: Final = {
     "redbolt._sessions.tasks": "redbolt._locks.sessions.tasks",
     "redbolt._sessions.threads": "redbolt._locks.sessions.threads",
     "redbolt._sql.address": "redbolt._locks.sql.address",
+    "redbolt._stock.profile": "redbolt._services.stock.profile",
     "redbolt._transaction.keys": "redbolt._locks.redis.transaction.keys",
     "redbolt._transaction.transaction": "redbolt._locks.redis.transaction.transaction",
     "redbolt._waiting.queue": "redbolt._locks.redis.waiting.queue",
@@ -108,6 +112,32 @@ _REMOVED_NAMES: Final = (
 """A module that ``import redbolt`` loads anyway, a name that pickles expect in it, and what replaces it."""
 
 
+class _OldErrors:
+    """Loads an `Errors` that has a last field for ``_ServerFull``."""
+
+    def __new__(cls, *classes: type) -> Any:
+        errors_type = import_module("redbolt._redis.clients.valkey_errors").Errors
+        return errors_type(*classes[: len(errors_type._fields)])
+
+
+class _OldLockSpec:
+    """Loads the `LockSpec` of a stock, which uses only the first five fields and ``errors``."""
+
+    def __new__(cls, *fields: object) -> Any:
+        drivers = import_module("redbolt._redis.engine.drivers")
+        errors = next(field for field in fields if isinstance(field, drivers.Errors))
+        return drivers.LockSpec(*fields[:5], errors=errors)
+
+
+_CHANGED_TUPLES: Final[dict[str, dict[str, type]]] = {
+    "redbolt._clients.valkey_errors": {"Errors": _OldErrors},
+    "redbolt._engine.drivers": {"LockSpec": _OldLockSpec},
+}
+"""By moved module, the named tuples that have lost fields. Pickles contain them if a subclass of `Stock`
+returns all its attributes from ``__getstate__``.
+"""
+
+
 class _MovedModuleImporter:
     """Creates a moved module, and any former package above it, only when a pickle imports it."""
 
@@ -124,6 +154,7 @@ class _MovedModuleImporter:
         if successor := _MOVED_MODULES.get(module.__name__):
             names = vars(import_module(successor)).copy()
             vars(module).update({name: value for name, value in names.items() if not name.startswith("__")})
+            vars(module).update(_CHANGED_TUPLES.get(module.__name__, {}))
 
 
 def current_module(name: str) -> str:

@@ -283,6 +283,28 @@ def test_each_documented_class_and_function_of_the_last_release_is_loaded():
     assert [name for name in names if pickle.loads(pickles[name]) != pkgutil.resolve_name(name)] == []
 
 
+PICKLE_SUBCLASSES = """
+import pickle, sys
+from tests.upgrade.samples.subclasses import RateLimiter, Stock
+url = sys.argv[1]
+limiter = RateLimiter(url, "name", "1/h", blocking=False, node_timeout=5)
+pickle.dump((Stock(url, node_timeout=5), limiter), sys.stdout.buffer)
+"""
+
+
+@pytest.mark.optional  # needs git
+def test_subclasses_that_pickle_all_their_attributes_are_loaded(valkey):
+    stock, limiter = pickle.loads(old_release.run("-c", PICKLE_SUBCLASSES, valkey.url))
+
+    stock.add({"chair": 2})
+    assert stock.take({"chair": 1}) == {"chair": 1}
+    with pytest.raises(redbolt.OutOfStock):
+        stock.take({"chair": 2})
+
+    assert limiter.acquire()
+    assert not limiter.acquire()
+
+
 def test_error_of_a_full_server_is_loaded():
     error = pickle.loads(pickles_of("0.12.1", "node", "redis://127.0.0.1:1")[objects.SERVER_FULL])
     assert (type(error), error.lock_name) == (redbolt.NodesUnavailable, "name")
