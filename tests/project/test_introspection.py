@@ -36,6 +36,14 @@ def test_type_hints_of_a_generic_constructor_can_be_resolved(module):
     assert "locks" in typing.get_type_hints(module.MultiLock.__init__)
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["servers.Servers.lock", "sql.Servers.lock", "zookeeper.Servers.lock", "compat.redis_py.Lock.__init__"],
+)
+def test_type_hints_of_a_method_of_a_generic_class_can_be_resolved(name):
+    assert "name" in typing.get_type_hints(pkgutil.resolve_name(f"redbolt.{name}"))
+
+
 def documented_names():
     pages = (page.read_text() for page in ROOT.glob("docs/api/*.md"))
     return sorted(name for page in pages for name in re.findall(r"^::: (\S+)", page, re.MULTILINE))

@@ -1,7 +1,5 @@
 """The shared base class of the sync and asyncio lock factories that `connect` returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import repeat

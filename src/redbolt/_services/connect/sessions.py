@@ -1,7 +1,5 @@
 """The base class of the objects that `connect` returns for ZooKeeper and SQL databases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, ClassVar, Unpack, cast
 
