@@ -147,6 +147,9 @@ def _lock_observer(
         "refused": meter.create_counter(
             "redbolt.refused", "1", "Attempts that gave up because somebody else held the lock"
         ),
+        "skipped": meter.create_counter(
+            "redbolt.skipped", "1", "Calls of a job that was running elsewhere, or not due"
+        ),
         "lost": meter.create_counter("redbolt.lost", "1", "Locks that were lost while they were held"),
         "failed": meter.create_counter("redbolt.failed", "1", "Calls that found too few servers"),
     }

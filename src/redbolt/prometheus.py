@@ -41,7 +41,7 @@ def export(
     """Start exporting metrics for all locks, stocks and rate limiters of this process.
 
     Jobs and idempotent functions appear as locks. A job has the type ``JobLock``, and a call that it skips
-    counts as refused. The labels of ``redbolt_calls_total`` and ``redbolt_call_seconds`` never contain an
+    counts as skipped. The labels of ``redbolt_calls_total`` and ``redbolt_call_seconds`` never contain an
     item, an id, a prefix or the name of a limiter.
 
     Args:
@@ -104,6 +104,7 @@ def _lock_observer(metrics: _Metrics, label: Callable[[str], str]) -> Callable[[
     """Create the metrics of locks, and return the function that records an event in them."""
     counters = {
         "refused": metrics.counter("refused", "Attempts that gave up because somebody else held the lock"),
+        "skipped": metrics.counter("skipped", "Calls of a job that was running elsewhere, or not due"),
         "lost": metrics.counter("lost", "Locks that were lost while they were held"),
         "failed": metrics.counter("failed", "Calls that found too few servers"),
     }

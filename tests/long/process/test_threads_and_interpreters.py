@@ -78,6 +78,7 @@ def test_sub_interpreter_uses_the_pure_engine_and_refuses_renewal(
         assert name == "pure"
         assert "main interpreter" in reason
         assert "main interpreter" in report.pop("native")
+        assert ("Sentinel needs daemon threads" in report.pop("sentinel", "")) is isolated
         assert report.pop("lost") == "it ran out"
         for option in ("no timeout", "renew", "on_lost"):
             assert "cannot be renewed or watched in a sub-interpreter" in report.pop(option)

@@ -86,3 +86,15 @@ def test_host_given_with_a_unix_socket_is_ignored_with_a_warning(caplog):
 def test_a_url_without_a_conflict_logs_nothing(url, caplog):
     Node.from_url(url)
     assert not caplog.records
+
+
+@pytest.mark.parametrize("start", ["redis://a", "rediss://a", "cluster://a,b", "sentinel://a,b/name"])
+def test_the_ssl_option_is_refused_with_the_schemes_for_tls(start):
+    with pytest.raises(ValueError, match="for TLS, begin the URL with rediss://, sentinels://"):
+        Node.from_url(f"{start}?ssl=true")
+
+
+@pytest.mark.parametrize("url", [None, b"redis://a"])
+def test_a_url_that_is_not_text_is_refused(url):
+    with pytest.raises(TypeError, match=f"url must be a str, not {type(url).__name__}"):
+        Node.from_url(url)

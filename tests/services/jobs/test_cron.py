@@ -243,3 +243,16 @@ def test_missing_cronsim_package_raises_an_install_hint(monkeypatch):
     monkeypatch.delitem(sys.modules, "redbolt._services.jobs.cron")
     with pytest.raises(ModuleNotFoundError, match="pip install cronsim"):
         redbolt.once(lambda: 1 / 0, "report", cron="@daily")
+
+
+def test_each_job_warns_of_late_calls_only_once(caplog):
+    schedules = {name: Cron("0 2 * * *", "UTC", 0) for name in ("report", "backup")}
+
+    for called in "2027-01-07 02:00Z", "2027-01-08 10:00Z", "2027-01-09 10:00Z":
+        for name, schedule in schedules.items():
+            schedule.warn_if_off_schedule(name, epoch_ms(called))
+
+    assert [message.partition(",")[0] for message in caplog.messages] == [
+        "job 'report' was called at Fri 2027-01-08 10:00",
+        "job 'backup' was called at Fri 2027-01-08 10:00",
+    ]

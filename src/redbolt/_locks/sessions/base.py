@@ -58,6 +58,7 @@ class SessionBase(OptionGuardMixin):
     _read_only_options = "name", "permits"
     # Whether the lock has verify(), which keeps others out until the caller's database transaction ends.
     _can_verify: ClassVar[bool] = False
+    _refusal_event: ClassVar[events.What] = "refused"
     _token_label = b""
     _lock_steps: None = None
 

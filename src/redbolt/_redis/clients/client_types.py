@@ -155,6 +155,12 @@ def _valkey_classes(name: str) -> list[type]:
     return [vars(module)[name] for module in modules if module is not None and name in vars(module)]
 
 
+def _is_django_cache(obj: object) -> bool:
+    """Return whether an object is a cache backend, or the proxy for the default one. Imports no library."""
+    module = sys.modules.get("django.core.cache")
+    return module is not None and (obj is module.cache or isinstance(obj, module.BaseCache))
+
+
 def describe_unsupported(obj: object) -> str:
     """Return an error message that says why an object cannot be used as a server, and what to pass."""
     cls = type(obj)
@@ -162,6 +168,11 @@ def describe_unsupported(obj: object) -> str:
     names = [name for name in names if ".commands." not in name]
     if cls.__module__.startswith("glide"):
         return f"a {cls.__name__} of valkey-glide is not supported: pass its configuration"
+    if _is_django_cache(obj):
+        return (
+            "a Django cache is not supported: pass the URL from its LOCATION setting, or with django-redis,"
+            " get_redis_connection()"
+        )
     if cls.__name__.endswith("Lock") and hasattr(cls, "acquire"):
         return (
             f"expected a server, not a {cls.__name__}: for one lock on several servers, use"

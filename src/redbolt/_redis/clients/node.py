@@ -255,7 +255,10 @@ class Node:
 
         Raises:
             ValueError: the URL has another scheme, or an option that a lock cannot support.
+            TypeError: ``url`` is not a str.
         """
+        if not isinstance(url, str):
+            raise TypeError(f"url must be a str, not {type(url).__name__}")
         return cls(**parse_or_explain(settings_of_url, url))
 
     @classmethod

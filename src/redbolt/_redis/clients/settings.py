@@ -71,6 +71,7 @@ _DROPPED_OPTIONS = _IGNORED_OPTIONS - {
     "command_packer", "decode_responses", "driver_info", "encoding", "encoding_errors", "lib_name",
     "lib_version", "parser_class", "socket_keepalive", "socket_keepalive_options", "socket_read_size",
 }  # fmt: skip
+_TLS_HINT = "remove it, and for TLS, begin the URL with rediss://, sentinels:// or clusters://"
 _CONNECTION_CLASS_NAMES = ("Connection", "SSLConnection", "UnixDomainSocketConnection")
 # Seconds; a connect timeout of at least this is ignored, since the lock's own timeout is never longer.
 _MAX_CONNECT_TIMEOUT = 5.0
@@ -101,6 +102,8 @@ def _settings_of_server_url(url: str, typed: str) -> dict[str, Any]:
     cls = settings.pop("connection_class", Connection)
     if url.startswith("unix://") and not settings.get("path"):
         raise ValueError("a unix:// URL needs the path of the socket")
+    if "ssl" in settings:
+        raise ValueError(f"the URL has the option ssl, which a lock does not support: {_TLS_HINT}")
     dialer = None
     if cls is SSLConnection:
         dialer = _create_dialer(SSLConnection, settings, "TLS")

@@ -45,6 +45,7 @@ class Cron:
         self._expression = _normalize_expression(expression)
         self._zone = _parse_zone(tz)
         self._least_ms = least_ms
+        self._has_warned = False
         self._is_fixed = not any(field.startswith("*") for field in self._expression.split()[:2])
         try:
             self._next_time_ms(int(time.time() * 1000))
@@ -64,9 +65,10 @@ class Cron:
 
     def warn_if_off_schedule(self, name: str | bytes, now_ms: int) -> None:
         """Warn if a call is far from any scheduled time: the external scheduler probably uses another
-        schedule.
+        schedule. It then does so at every call, so warn only once.
         """
-        if self._next_time_ms(now_ms - _MAX_LATE_MS) > now_ms + self._early_ms:
+        if not self._has_warned and self._next_time_ms(now_ms - _MAX_LATE_MS) > now_ms + self._early_ms:
+            self._has_warned = True
             called = self._local_time(now_ms // 1000)
             _log.warning(
                 "job %s was called at %s, but its latest scheduled time was %s (cron %r in %s), so runs may"

@@ -84,8 +84,9 @@ def once(
 
     With ``cron``, a call is attributed to the latest scheduled time. A call that comes slightly early counts
     for the upcoming time. The tolerance is one minute, or a tenth of the shortest step in the minute field if
-    that is less. A call more than ten minutes late logs a warning, since the scheduler probably uses a
-    different time zone or different weekdays. You can ignore the warning after a manual call.
+    that is less. A job's first call in a process that is over ten minutes late logs a warning, since the
+    scheduler probably uses a different time zone or different weekdays. You can ignore it after a manual
+    call.
 
     With ``every``, a call may be early by a tenth of the period. An early or late run does not shift later
     runs, unless it is late by 80% of the period or more. Two successful runs begin at least a third of the

@@ -58,7 +58,7 @@ def warn_of_missing_field(template: str, field: str) -> None:
 @lru_cache(1024)
 def _log_warning(name: LockName, field: str) -> None:
     logging.getLogger("redbolt").warning(
-        "the name %r does not fill in %s, so calls that differ in it share one lock, limit or result:"
+        "the name %r does not fill in %s, so calls that differ in it share one lock or limit:"
         " write {%s}, in a str and with single ASCII braces",
         *(name, field, field),
     )

@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
 from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_ignored_defaults
+from redbolt._base.events import What
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.retry import Retry
 from redbolt._base.signatures import NOT_GIVEN, NoOptions, allows_missing_arguments, constructor_of
@@ -99,6 +100,7 @@ class LockBase(ABC):
     retry: Retry
     engine_choice: EngineChoice
     _layout_type: ClassVar[type[Layout]] = StringLayout
+    _refusal_event: ClassVar[What] = "refused"
     _blocks_threads: ClassVar[bool]
     # Refers to redbolt's own constructor, even if a subclass overrides __init__.
     _base_init: ClassVar[Callable[..., None]]

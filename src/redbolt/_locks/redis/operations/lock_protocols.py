@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import ClassVar, Protocol
 
 from redbolt._base.arguments import Seconds
+from redbolt._base.events import What
 from redbolt._base.retry import Retry
 from redbolt._locks.holders.callers import Caller, OwnableLock
 from redbolt._locks.holders.loss import Loss
@@ -43,6 +44,7 @@ class RedisLock(OwnableLock[Lease], Protocol):
     _lease_terms: Terms
     _on_lost: OnLost | None
     _token_label: bytes
+    _refusal_event: ClassVar[What]
     _lock_steps: LockSteps
     _own_leases: dict[int, Lease]
     _own_queue: Queue | None
