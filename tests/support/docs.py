@@ -94,6 +94,8 @@ def _run(block: Block, urls: Sequence[str]) -> None:
     if re.search(r"^ *(async )?def test_", code, re.MULTILINE):
         _run_tests(code)
         return
+    if "django.tasks" in code:  # `@task` reads the settings
+        import_module("django.conf").settings.configure()
     with ExitStack() as stack:
         if re.search(r"(sentinel|cluster)://", code):
             # Imported late, because a block may have to apply gevent's patches first.
