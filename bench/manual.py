@@ -373,10 +373,13 @@ def with_tables(text: str, new_tables: Iterable[str]) -> str:
     return "".join(before + table for before, table in zip(prose, new_tables, strict=True)) + end
 
 
-def performance(page: str, readme: str, only_overview: bool) -> str:
-    """Return the text of docs/performance.md with updated figures, including the tables of ``readme``."""
+def performance(
+    page: str, figures: Sequence[Sequence[readme_figures.Comparison]], only_overview: bool
+) -> str:
+    """Return the text of docs/performance.md with updated figures. Its first tables show ``figures``."""
     first_section, heading, rest = page.partition("## Method\n")
-    first_section = with_tables(first_section, [*readme_figures.FIGURE_TABLE.findall(readme), saturated()])
+    comparisons = readme_figures.FIGURE_TABLE.findall(readme_figures.with_figures(first_section, figures))
+    first_section = with_tables(first_section, [*comparisons, saturated()])
     if not only_overview:
         rest = with_tables(rest, tables())
 
@@ -389,8 +392,9 @@ def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's pages and the READMEs, with updated figures, under the folder ``into``."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, QUEUE)}
     figures = readme_figures.comparisons([read(name) for name in OVERVIEWS], read("gunicorn"))
-    new = {name: readme_figures.with_figures(old[name], figures) for name in READMES}
-    new[PERFORMANCE] = performance(old[PERFORMANCE], new["README.md"], only_overview)
+    readme_table = readme_figures.readme_table(figures)
+    new = {name: readme_figures.with_figures(old[name], [readme_table]) for name in READMES}
+    new[PERFORMANCE] = performance(old[PERFORMANCE], figures, only_overview)
     if not only_overview:
         [old_table] = FLEET_TABLE.findall(old[QUEUE])
         new[QUEUE] = old[QUEUE].replace(old_table, fleet_table())

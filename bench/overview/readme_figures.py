@@ -19,6 +19,7 @@ __all__ = [
     "cells",
     "comparisons",
     "panels",
+    "readme_table",
     "section",
     "with_figures",
 ]
@@ -39,7 +40,7 @@ STOCK_SALES = "Sales per second without a lock"
 GUNICORN, RUSH = "32 gunicorn", "a rush"
 
 FIGURE_TABLE = re.compile(r"(?m)^\|.*\n\|---(?:\|--:)+\|\n(?:\|.*\n)+")
-"""Matches a README table whose rows have a label, followed by figures in right-aligned columns."""
+"""Matches a table whose rows have a label, followed by figures in right-aligned columns."""
 MAX_SPREAD = 1.2
 """A figure is shown as a range if its highest ratio to the alternative exceeds the lowest by this factor."""
 MAX_BAR_RATIO = 8
@@ -47,7 +48,7 @@ MAX_BAR_RATIO = 8
 
 
 class Comparison(NamedTuple):
-    """One row of a README table. The first column is the alternative, and the others are redbolt's."""
+    """One row of a table. The first column is the alternative, and the others are redbolt's."""
 
     columns: Sequence[Runs]
     more_is_better: bool = False
@@ -96,7 +97,7 @@ def section(results: Results, title: str) -> Mapping[str, Any]:
 
 
 def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Comparison]]:
-    """Return the rows of each README table, in their order.
+    """Return the rows of each table that opens docs/performance.md, in their order.
 
     Args:
         overviews: several runs of ``bench overview``.
@@ -138,25 +139,34 @@ def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Co
     return [one_server, behind_gunicorn, five_servers, hot_item]
 
 
+def readme_table(tables: Sequence[Sequence[Comparison]]) -> list[Comparison]:
+    """Return the rows of the README's only table of figures: those that compare locks on one server."""
+    one_server, behind_gunicorn, *_ = tables
+    return [*one_server, *behind_gunicorn]
+
+
 def _value(results: Results, title: str, name: str) -> float:
     [row] = (each for each in section(results, title)["rows"] if each["name"] == name)
     return float(row["value"])
 
 
-def with_figures(readme: str, tables: Sequence[Sequence[Comparison]]) -> str:
-    """Return a README, in any language, with new figures in its tables. Headings and labels stay."""
-    for old, rows in zip(FIGURE_TABLE.findall(readme), tables, strict=True):
+def with_figures(page: str, tables: Sequence[Sequence[Comparison]]) -> str:
+    """Return a page, in any language, with new figures in its tables. Headings and labels stay."""
+    for old, rows in zip(FIGURE_TABLE.findall(page), tables, strict=True):
         head, rule, *old_lines = old.splitlines()
         lines = [head, rule]
         for line, row in zip(old_lines, rows, strict=True):
             label = line.split("|")[1].strip()
             lines.append(f"| {' | '.join([label, *cells(row)])} |")
-        readme = readme.replace(old, "\n".join(lines) + "\n")
-    return readme
+        page = page.replace(old, "\n".join(lines) + "\n")
+    return page
 
 
 def cells(row: Comparison) -> list[str]:
-    """Return each column's median, or its range if the runs disagree. The best median is bold."""
+    """Return each column's median, or its range if the runs disagree.
+
+    The best median is bold, unless a range makes its cell overlap one with a worse median.
+    """
     alternative, *ours = row.columns
     unstable = [_is_unstable(runs, alternative) for runs in ours]
     # Either side of a ratio can make it vary, so the alternative shows its range too.
@@ -166,12 +176,18 @@ def cells(row: Comparison) -> list[str]:
     medians = [round(median(runs), row.decimals) for runs in row.columns]
     best = max(medians) if row.more_is_better else min(medians)
 
+    spans = [
+        (min(runs), max(runs)) if is_range else (middle, middle)
+        for runs, middle, is_range in zip(row.columns, medians, shows_range, strict=True)
+    ]
+    worse_spans = [span for span, middle in zip(spans, medians, strict=True) if middle != best]
+
     texts = []
-    for runs, middle, is_range in zip(row.columns, medians, shows_range, strict=True):
-        low, high = (f"{value:,.{row.decimals}f}" for value in (min(runs), max(runs)))
-        text = f"{low}\N{EN DASH}{high}" if is_range and low != high else f"{middle:,.{row.decimals}f}"
-        text += row.unit
-        texts.append(f"**{text}**" if middle == best else text)
+    for (low, high), middle in zip(spans, medians, strict=True):
+        first, last = (f"{value:,.{row.decimals}f}" for value in (low, high))
+        text = (first if first == last else f"{first}\N{EN DASH}{last}") + row.unit
+        overlaps = any(low <= other_high and other_low <= high for other_low, other_high in worse_spans)
+        texts.append(f"**{text}**" if middle == best and not overlaps else text)
     return texts
 
 

@@ -47,7 +47,7 @@ def test_both_readmes_have_the_same_code_examples():
 def test_both_readmes_have_the_same_figures():
     english, chinese = (re.findall(r"(?m)(?<=\S )(?:\| [*\d][^|\n]*)+\|$", read(page)) for page in READMES)
 
-    assert len(english) == 14
+    assert len(english) == 10
     assert english == chinese
 
 

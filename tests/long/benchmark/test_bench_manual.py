@@ -55,7 +55,7 @@ def rewritten_folder(folder):
 
 @pytest.mark.parametrize("page", HEADLINE_PAGES)
 def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_folder):
-    assert figures(read(rewritten_folder, page)) == [
+    one_server = [
         ["89 µs", "41 µs", "**23 µs**"],
         ["1,625 µs", "1,429 µs", "**1,395 µs**"],
         ["1,000", "1,200", "**1,300**"],
@@ -66,11 +66,16 @@ def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_fo
         ["**77,777**"] * 3,
         ["**5.2**"] * 3,
         ["**77,777**"] * 3,
+    ]
+    others = [
         ["9,043 µs", "**1,856 µs**"],
         ["49", "**118**"],
         ["289", "**626**"],
         ["2,877", "**4,514**"],
     ]
+
+    expected = one_server if page in manual.READMES else one_server + others
+    assert figures(read(rewritten_folder, page)) == expected
 
 
 @pytest.mark.parametrize(
@@ -79,11 +84,10 @@ def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_fo
         pytest.param([[100, 100, 100], [50, 55, 60]], ["100", "**55**"], id="a fifth"),
         pytest.param([[100, 100, 100], [50, 55, 61]], ["100", f"**50{DASH}61**"], id="over a fifth"),
         pytest.param([[100, 200, 400], [50, 100, 200]], ["200", "**100**"], id="steady ratio"),
-        pytest.param(
-            [[40, 50, 90], [60, 61, 62]], [f"**40{DASH}90**", f"60{DASH}62"], id="noisy alternative"
-        ),
+        pytest.param([[40, 50, 90], [60, 61, 62]], [f"40{DASH}90", f"60{DASH}62"], id="overlap"),
+        pytest.param([[30, 50, 55], [60, 61, 62]], [f"**30{DASH}55**", f"60{DASH}62"], id="no overlap"),
         pytest.param([[40, 50, 90], [0, 0, 0], [0, 0, 0]], ["50", "**0**", "**0**"], id="no timeouts"),
-        pytest.param([[0, 5, 9], [0, 0, 1]], [f"0{DASH}9", f"**0{DASH}1**"], id="no ratio"),
+        pytest.param([[0, 5, 9], [0, 0, 1]], [f"0{DASH}9", f"0{DASH}1"], id="no ratio"),
     ],
 )
 def test_cell_shows_a_range_if_its_ratio_differs_by_over_a_fifth(columns, expected):
@@ -102,16 +106,25 @@ def test_ranges_reach_the_pages_and_survive_a_second_write(folder, tmp_path, mon
     monkeypatch.setattr(manual, "ROOT", folder)
     manual.write_pages(tmp_path)
 
+    assert ["2,877", f"2,000{DASH}4,514"] in figures(read(folder, manual.PERFORMANCE))
     for page in HEADLINE_PAGES:
-        assert ["2,877", f"**2,000{DASH}4,514**"] in figures(read(folder, page))
         assert ["**3**", "**3**", f"**3{DASH}9**"] in figures(read(folder, page))
         assert read(tmp_path, page) == read(folder, page)
 
 
-def test_performance_page_has_the_tables_of_the_readme():
-    readme, page = (read(manual.ROOT, name) for name in ("README.md", manual.PERFORMANCE))
+def test_performance_page_opens_with_the_figures_of_the_readme():
+    readme, page = (figures(read(manual.ROOT, name)) for name in ("README.md", manual.PERFORMANCE))
 
-    assert readme_figures.FIGURE_TABLE.findall(page) == readme_figures.FIGURE_TABLE.findall(readme)
+    assert page[: len(readme)] == readme
+
+
+@pytest.mark.parametrize("page", manual.READMES)
+def test_readme_names_the_versions_that_its_figures_show(page):
+    method = read(manual.ROOT, manual.PERFORMANCE).partition("## Method")[2]
+    version = re.search(r"They show (redbolt [\d.]+\d)", method)[1]
+    python = re.search(r"C(Python \d+\.\d+)", method)[1]
+
+    assert re.search(rf"{re.escape(version)}.*{re.escape(python)}", read(manual.ROOT, page))
 
 
 def test_every_table_of_the_manual_gets_new_figures_and_keeps_its_headings(rewritten_folder):
@@ -198,7 +211,7 @@ def test_a_run_writes_the_pages_and_all_plots(folder):
     assert plot.count('id="axes_') == 12
     assert read(folder, "docs/headline.svg").count('id="axes_') == 5
     assert read(folder, "docs/workers.svg") == "the new plot"
-    assert all("9,043" in read(folder, page) for page in manual.READMES)
+    assert all("1,625" in read(folder, page) for page in manual.READMES)
 
 
 @pytest.mark.parametrize("peer_factor", [1 / 3, 1, 3])
