@@ -109,8 +109,10 @@ class Endpoint(RedisServers):
         url, shards = proxy
         endpoint = cls(url, shards)
         for server in (url, endpoint.client, endpoint.async_client) * 2:
-            with redbolt.Lock(url if server is url else redbolt.Node.from_client(server), "first"):
-                pass
+            node = url if server is url else redbolt.Node.from_client(server)
+            for replicas in None, 0:  # the compat classes have the engine of replicas=0
+                with redbolt.Lock(node, "first", replicas=replicas):
+                    pass
         return endpoint
 
     @classmethod
