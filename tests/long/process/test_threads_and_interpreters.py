@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redbolt.local import LocalNodes
+import redbolt
+from redbolt.local import LocalNodes, LocalSentinels
 from tests.support.clients import assert_servers_empty, eventually, raw
 from tests.support.programs import finish, program
 from tests.support.programs.lock_factories import lock_on
@@ -78,9 +79,18 @@ def test_sub_interpreter_uses_the_pure_engine_and_refuses_renewal(
         assert name == "pure"
         assert "main interpreter" in reason
         assert "main interpreter" in report.pop("native")
-        assert ("Sentinel needs daemon threads" in report.pop("sentinel", "")) is isolated
         assert report.pop("lost") == "it ran out"
         for option in ("no timeout", "renew", "on_lost"):
             assert "cannot be renewed or watched in a sub-interpreter" in report.pop(option)
         assert set(report) == {"Lock", "by name", "RedLock", "ReentrantLock"}
     eventually(lambda: [raw(url, "EXISTS", "name", "hash") for url in urls] == [0] * 5, 1)
+
+
+@pytest.mark.slow
+def test_isolated_sub_interpreter_refuses_sentinel_only_when_a_lock_is_used() -> None:
+    with (
+        LocalSentinels(1, 1, down_after=20) as group,
+        redbolt.Lock(group.url, "taken", node_timeout=20),
+        program("interpreters", "behind_sentinel", url=group.url) as process,
+    ):
+        assert "Sentinel needs daemon threads" in finish(process)

@@ -22,7 +22,6 @@ from redis.retry import Retry
 from redbolt._base import process
 from redbolt._base.background import helper_queue, start_helper_thread
 from redbolt._base.clock import now_ns
-from redbolt._base.interpreter import allows_daemon_threads
 from redbolt._redis.clients.discovery import PLAIN_HANDSHAKE
 from redbolt._redis.clients.host_lists import Address, format_addresses, placeholder_host, read_host_list
 from redbolt._redis.clients.key_names import is_for_asyncio
@@ -115,14 +114,6 @@ class SentinelPrimary:
     # The options are excluded from the hash, because a value may be an unhashable dict.
     options: tuple[tuple[str, Any], ...] = field(default=(), repr=False, hash=False)
     is_cluster = False
-
-    def __post_init__(self) -> None:
-        if not allows_daemon_threads():
-            raise ValueError(
-                "Sentinel needs daemon threads, which this sub-interpreter forbids, as those of an"
-                " InterpreterPoolExecutor do: lock in the main interpreter, or use a pool of threads or"
-                " processes"
-            )
 
     @property
     def label(self) -> str:

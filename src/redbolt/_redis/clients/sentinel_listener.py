@@ -17,6 +17,7 @@ from redbolt._base import process
 from redbolt._base.background import BackgroundThread, call_in_foreground
 from redbolt._base.clock import now_ns, sleep_until, wake_sleepers
 from redbolt._base.greenlets import shut_down
+from redbolt._base.interpreter import allows_daemon_threads
 from redbolt._base.log import ErrorGuard
 from redbolt._redis.clients.discovery import log_in_background
 from redbolt._redis.clients.host_lists import Address
@@ -156,7 +157,16 @@ _health: dict[SentinelPrimary, SentinelHealth] = {}  # lives as long as the prim
 
 
 def start_listeners(primary: SentinelPrimary) -> None:
-    """Start a listener for each of the primary's sentinels that has none."""
+    """Start a listener for each of the primary's sentinels that has none.
+
+    Raises:
+        LookupError: this interpreter can never have listeners, so a lock would miss failovers.
+    """
+    if not allows_daemon_threads():
+        raise LookupError(
+            "Sentinel needs daemon threads, which this sub-interpreter forbids, as those of an"
+            " InterpreterPoolExecutor do: lock in the main interpreter, or use a pool of threads or processes"
+        )
     for sentinel in primary.sentinels:
         if (key := (primary, sentinel)) in _listeners:
             continue
