@@ -5,6 +5,7 @@ valkey-py is a fork of redis-py. Its locks differ in the error classes and in a 
 
 from __future__ import annotations
 
+import sys
 from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any, NamedTuple
@@ -13,7 +14,7 @@ from redis import exceptions
 
 from redbolt._base.versions import require_version
 
-__all__ = ["REDIS", "SCRIPT_MODULES", "Library", "installed_libraries", "library_for", "library_lock_class"]
+__all__ = ["REDIS", "SCRIPT_MODULES", "Library", "imported_valkey", "library_for", "library_lock_class"]
 
 
 class Library(NamedTuple):
@@ -84,10 +85,12 @@ def library_lock_class(library: Library, for_asyncio: bool) -> Any:
     return _library_lock_classes.get(path) or _library_lock_classes.setdefault(path, import_module(path).Lock)
 
 
-def installed_libraries() -> list[Library]:
-    """Return the installed client libraries: redis-py, and valkey-py if it can be imported."""
+def imported_valkey() -> Library | None:
+    """Return valkey-py if the program has imported it. Wait if another thread is still importing it."""
+    if "valkey" not in sys.modules:
+        return None
     try:
-        import_module("valkey.exceptions")
-    except ImportError:
-        return [REDIS]
-    return [REDIS, _valkey_library()]
+        import_module("valkey")
+        return _valkey_library()
+    except ImportError:  # something else has that name
+        return None
