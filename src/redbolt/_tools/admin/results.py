@@ -8,11 +8,11 @@ from typing import Any, Final, NamedTuple
 import redis
 
 from redbolt._locks.redis.types.lock import Lock
-from redbolt._services.idempotent.ages import EXPIRY_TOLERANCE, age_from, delete_record, keep_key
-from redbolt._services.idempotent.placeholders import state_of
-from redbolt._services.idempotent.records import MAX_NAME_BYTES, record_key
 from redbolt._tools.admin.held import Result
 from redbolt._tools.admin.servers import run_pipeline, server_for
+lazy from redbolt._services.idempotent.ages import EXPIRY_TOLERANCE, age_from, delete_record, keep_key
+lazy from redbolt._services.idempotent.placeholders import state_of
+lazy from redbolt._services.idempotent.records import MAX_NAME_BYTES, record_key
 
 __all__ = ["Sighting", "find_result", "forget_if_unchanged", "read_result"]
 
