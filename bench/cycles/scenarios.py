@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 from statistics import median
-from typing import Any
+from typing import Any, ClassVar
 
 import redis
 from redis.utils import HIREDIS_AVAILABLE
@@ -391,10 +391,17 @@ class ThreadsOnSeparateKeys(Scenario):
 
 
 class ImportTime(Scenario):
-    """Compares the import times of redbolt and redis, alternating between them in fresh interpreters."""
+    """Compares the start of redbolt and of `install` with the import of redis, in fresh interpreters."""
 
     best_cpu_pinning = ""
-    code = "import time; start = time.perf_counter_ns(); import {}; print(time.perf_counter_ns() - start)"
+    code = "import time; start = time.perf_counter_ns(); {}; print(time.perf_counter_ns() - start)"
+    baseline = "import redis"
+    statements: ClassVar = {
+        baseline: baseline,
+        "import redbolt": "import redbolt",
+        "install()": "import redbolt.compat; redbolt.compat.install()",
+    }
+    max_ratios: ClassVar = {"import redbolt": 1.10, "install()": 1.5}
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup, "import")
@@ -402,25 +409,28 @@ class ImportTime(Scenario):
 
     @property
     def steps(self) -> int:
-        return 2 * (self.repetitions + 1)
+        return len(self.statements) * (self.repetitions + 1)
 
     def run(self, step: Callable[[], None]) -> Result:
         # Imports use byte code, like an installed package. The first run may write it and is not counted.
         env = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-        took_ns: dict[str, list[int]] = {"redis": [], "redbolt": []}
+        took_ns: dict[str, list[int]] = {row: [] for row in self.statements}
         for number in range(-1, self.repetitions):
-            for module in sorted(took_ns, reverse=number % 2 == 0):
-                command = [sys.executable, "-c", self.code.format(module)]
+            for row in sorted(took_ns, reverse=number % 2 == 0):
+                command = [sys.executable, "-c", self.code.format(self.statements[row])]
                 with sigint_blocked():
                     out = subprocess.check_output(command, timeout=60, env=env)
                 if number >= 0:
-                    took_ns[module].append(int(out))
+                    took_ns[row].append(int(out))
                 step()
-        pairs = zip(took_ns["redbolt"], took_ns["redis"], strict=True)
-        ratio = summary([redbolt_ns / redis_ns for redbolt_ns, redis_ns in pairs])
         results: list[Result] = []
-        for module, times in took_ns.items():
+        for row, times in took_ns.items():
             figures_ms = {"p50_ms": median(times) / 1e6, "best_ms": min(times) / 1e6}
-            results.append({"row": f"import {module}", **figures_ms, "targets": []})
-        results[1] |= {"ratio": ratio, "targets": [at_most(1.10, "import redis", ratio["median"])]}
+            result: Result = {"row": row, **figures_ms, "targets": []}
+            if row != self.baseline:
+                pairs = zip(times, took_ns[self.baseline], strict=True)
+                ratio = summary([row_ns / baseline_ns for row_ns, baseline_ns in pairs])
+                target = at_most(self.max_ratios[row], self.baseline, ratio["median"])
+                result |= {"ratio": ratio, "targets": [target]}
+            results.append(result)
         return {"title": self.title, "rows": results}
