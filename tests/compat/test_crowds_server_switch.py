@@ -4,7 +4,6 @@ replacement.
 
 import pytest
 
-from redbolt.compat.redis_py import _release_watch
 from redbolt.compat.redis_py._queue_entry import QueueEntry
 from tests.support.clients import eventually, raw
 from tests.support.crowds import TIMEOUT, Contenders
@@ -41,13 +40,13 @@ def test_subscription_follows_a_proxy_to_another_server(callers, valkeys, clock,
 
 
 @pytest.mark.usefixtures("crowded")
-def test_dispatcher_that_is_replaced_during_a_join_fails_no_acquire(callers, valkey, monkeypatch):
+def test_dispatcher_that_is_replaced_during_a_join_fails_no_acquire(callers, valkey, monkeypatch, watches):
     join = QueueEntry.join
     joins = []
 
     def join_and_retire(entry, crowd):
         status = yield from join(entry, crowd)
-        [[watch]] = _release_watch._local_waiters.values()
+        [watch] = watches
         watch._listener.dispatcher.retire()
         joins.append(status)
         return status
@@ -72,13 +71,13 @@ def test_dispatcher_that_is_replaced_during_a_join_fails_no_acquire(callers, val
 
 
 @pytest.mark.parametrize("api", ["threads"])
-def test_waiter_tracks_its_key_on_a_new_dispatcher_that_is_already_connected(callers, valkey):
+def test_waiter_tracks_its_key_on_a_new_dispatcher_that_is_already_connected(callers, valkey, watches):
     with Contenders(valkey) as contenders, Contenders(valkey, "other") as others:
         client = callers.connect(valkey)
         lock = callers.lock(client)
         acquiring = callers.start(lock.acquire)
         contenders.await_watcher()
-        [[watch]] = _release_watch._local_waiters.values()
+        [watch] = watches
         eventually(lambda: watch._is_tracked)
 
         # Replace the dispatcher, and let its waiter notice that only after another has connected.

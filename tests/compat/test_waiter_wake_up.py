@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 import redbolt
-from redbolt.compat.redis_py import _release_watch
+from redbolt.compat.redis_py import _waiting_line
 from tests.compat.harness import Harness
 from tests.compat.test_client_types import cluster_client
 from tests.support.clients import eventually, raw
@@ -17,33 +17,24 @@ from tests.support.monitor import Monitor
 LONG_SLEEP = 40
 
 
-def waiters():
-    return [waiter for waiters in list(_release_watch._local_waiters.values()) for waiter in waiters]
-
-
-def is_listening(count=1):
-    found = waiters()
-    return len(found) == count and found[0]._is_tracked
-
-
 @pytest.mark.every_case
 @pytest.mark.parametrize(
     "end", [("DEL", "name"), ("PEXPIRE", "name", 20), ("FLUSHALL",)], ids=lambda end: end[0]
 )
 @pytest.mark.heavy
-def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, background, end):
+def test_waiter_wakes_up_when_the_key_is_deleted_or_expires(harness, valkey, background, is_listening, end):
     raw(valkey, "SET", "name", "taken")
     lock = harness.redbolt_lock(harness.connect(valkey), "name", 50, sleep=LONG_SLEEP, thread_local=False)
     waiting = background.submit(lock.acquire)
     eventually(is_listening)
     raw(valkey, *end)
     assert waiting.result(10)
-    assert waiters() == []
+    assert not _waiting_line._lines
     lock.release()
 
 
 @pytest.mark.heavy
-def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):
+def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background, is_listening):
     other = Harness("threads", "compat")
     holder = other.library_lock(cluster_client(other, cluster), "busy", 50)
     assert holder.acquire()
@@ -59,7 +50,7 @@ def test_waiter_wakes_up_on_release_in_a_cluster(cluster, harness, background):
 
 
 @pytest.mark.every_case
-def test_one_waiter_of_a_process_is_woken_for_each_release(harness, valkey):
+def test_one_waiter_of_a_process_is_woken_for_each_release(harness, valkey, is_listening):
     """Each of the six waiters may make two attempts, because a notification can be late. Waking all waiters
     at each release would cost 21 attempts.
     """
@@ -92,7 +83,7 @@ def test_one_waiter_of_a_process_is_woken_for_each_release(harness, valkey):
 
 
 def test_waiter_without_tracking_permission_polls_and_logs_nothing(
-    harness, valkey, background, caplog, request
+    harness, valkey, background, caplog, request, watches
 ):
     raw(valkey, "ACL", "SETUSER", "app", "reset", "on", ">pw", "~*", "+@all", "-client|tracking")
     request.addfinalizer(lambda: raw(valkey, "ACL", "DELUSER", "app"))
@@ -100,7 +91,7 @@ def test_waiter_without_tracking_permission_polls_and_logs_nothing(
     client = harness.connect(valkey, username="app", password="pw")
     lock = harness.redbolt_lock(client, "name", 50, sleep=0.02, blocking_timeout=20, thread_local=False)
     waiting = background.submit(lock.acquire)
-    eventually(lambda: waiters() and waiters()[0]._must_poll)
+    eventually(lambda: watches and watches[0]._must_poll)
     raw(valkey, "DEL", "name")
     assert waiting.result(10)
     assert caplog.messages == []
@@ -139,7 +130,7 @@ def test_waiter_sleeps_between_attempts_if_a_subclass_overrides_do_acquire(harne
 
 
 @pytest.mark.parametrize("api", ["tasks"])
-def test_next_waiter_is_woken_if_the_first_is_cancelled(harness, valkey):
+def test_next_waiter_is_woken_if_the_first_is_cancelled(harness, valkey, is_listening):
     raw(valkey, "SET", "name", "taken")
     client, lock_class = harness.connect(valkey), harness.lock_class()
 

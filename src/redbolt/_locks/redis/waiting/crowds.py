@@ -6,8 +6,8 @@ rules to redis-py's lock. redbolt's own locks have their queue, so their wait lo
 
 Rules:
 
-1. The library's loop makes every attempt, and keeps polling at each ``sleep``. Exclusion, tokens, results and
-   errors depend on no other rule.
+1. The library's loop makes every attempt, and each process polls at each ``sleep``. Exclusion, tokens,
+   results and errors depend on no other rule.
 2. Three lost races, each within 100 ms of the last, mark a key as crowded for two seconds. So does being
    behind in the queue. A holder that extends its lease now and then is no crowd.
 3. In a crowd, the first waiter of a process joins a server-side queue once, without a reservation, and quits
