@@ -44,7 +44,15 @@ _FUNCTION_ATTRIBUTES: Final = (
     "__globals__",
 )
 
-_bound_exits = original("_thread", "_local")()
+
+class _BoundExits(original("_thread", "_local")):  # type: ignore[misc]
+    """Gives each real thread a list of its own; see `last_exit`."""
+
+    def __init__(self) -> None:
+        self.last: list[weakref.ref[Any] | None] = [None]
+
+
+_bound_exits = _BoundExits()
 
 
 def last_exit() -> list[weakref.ref[Any] | None]:
@@ -53,8 +61,7 @@ def last_exit() -> list[weakref.ref[Any] | None]:
 
     Native code keeps the list, and so reads and writes the item without a lookup.
     """
-    last: list[weakref.ref[Any] | None] = vars(_bound_exits).setdefault("last", [None])
-    return last
+    return _bound_exits.last
 
 
 class WatchedExit:
@@ -78,9 +85,12 @@ class WatchedExit:
         if manager is None:
             return self.__wrapped__
         bound = bind(self.__wrapped__, manager)
-        frame = get_frame().f_back
-        if frame is not None and is_in_with_instruction(frame):
-            last_exit()[0] = weakref.ref(bound)
+        try:
+            frame = get_frame(1)
+        except ValueError:  # the caller is compiled code, which has no Python frame
+            return bound
+        if is_in_with_instruction(frame):
+            _bound_exits.last[0] = weakref.ref(bound)
         return bound
 
     __get__ = _bind
@@ -96,7 +106,7 @@ def exit_of_statement(manager: object) -> MethodType | None:
     """Return the bound exit method of the ``with`` statement that is entering ``manager``. Return None if the
     caller is not a ``with`` statement.
     """
-    last = last_exit()
+    last = _bound_exits.last
     reference, last[0] = last[0], None
     bound: MethodType | None = None if reference is None else reference()
     return bound if bound is not None and bound.__self__ is manager else None

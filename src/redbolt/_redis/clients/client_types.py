@@ -122,7 +122,7 @@ def unwrap_client(wrapper: Any) -> Any:
 
     Return None if there is no such client, or if the wrapper intercepts a command that locks use.
     """
-    if isinstance(wrapper, (str, bytes, list, tuple)):
+    if issubclass(type(wrapper), (str, bytes, list, tuple)):  # `isinstance` is slow to say no
         return None
     try:
         client = wrapper.execute_command.__self__

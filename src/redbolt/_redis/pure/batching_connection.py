@@ -29,6 +29,8 @@ class BatchingConnection(Connection):
     cleanup deletes, which are sent immediately.
     """
 
+    __slots__ = ("is_send_blocked",)
+
     max_backlog = _MAX_LOOP_BACKLOG
     # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
     backlog_soft_limit = _MAX_LOOP_BACKLOG // 2

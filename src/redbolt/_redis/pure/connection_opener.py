@@ -87,8 +87,14 @@ def _detach_sockets_at_exit() -> None:
 class ConnectionOpener:
     """The part of a connection that opens the socket. `Connection` adds the protocol."""
 
-    # A connection has too many attributes for the interpreter's fast lookup, so the busiest ones get slots.
-    __slots__ = ("__dict__", "__weakref__", "node", "sock", "state")
+    # Without slots, the interpreter's fast lookup ends at 30 attributes.
+    __slots__ = (
+        "__weakref__", "_addresses", "_addresses_tried", "_connect_attempt", "_identity", "_logged_as",
+        "_lookup", "_lookup_deadline_ns", "_next_address_ns", "_tests_reachability", "address_index", "cause",
+        "conn_set", "connect_deadline_ns", "connect_retry_ns", "created_ns", "fd", "is_failure_ignored",
+        "is_in_sync", "lock", "may_take_spare", "node", "node_timeout_ns", "opened_ns", "owned_sockets",
+        "polled", "reply_deadline_ns", "sock", "state", "tests_connection_limit",
+    )  # fmt: skip
 
     def __init__(
         self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: EncodedTimeout

@@ -68,7 +68,7 @@ class Renewal:
     """See `redbolt._redis.engine.Renewal`. The scheduler has only a weak reference to it."""
 
     # These defaults are class attributes, because most leases are released before any of them changes.
-    stopped = paused = False
+    paused = False
     lost = 0
     renewed = failed = 0
     failures = 0  # the number of consecutive failures
@@ -95,6 +95,7 @@ class Renewal:
         wake_event: _engine.WakeEvent | None,
     ) -> None:
         self.scheduler = scheduler
+        self.stopped = False
         self.generation = process.generation
         self.key = key
         self.token = token

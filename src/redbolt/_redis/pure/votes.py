@@ -15,17 +15,20 @@ __all__ = ["Votes"]
 class Votes:
     """The result of one request; see `redbolt._redis.engine.Votes`."""
 
-    # `Engine.votes` sets `nodes` and `pipelined`. An `__init__` would slow down the "Lock" benchmark.
-    nodes = 0
-    # The pipelined commands, if any: (packed commands, number of commands).
-    pipelined: tuple[bytes, int] | None = None
-    verdict = UNDECIDED
-    token = b""
+    # These defaults are class attributes, because most requests never change them. The interpreter is slow to
+    # set an attribute that has such a default, so the others are in `__init__`.
+    pipelined: tuple[bytes, int] | None = None  # (packed commands, number of commands)
     sends_asking = awaits_all = False
     blocking_command = b""
-    started_ns = ended_ns = valid_until_ns = max_grace_ns = 0
+    max_grace_ns = 0
     _awaits_replicas: bool | None = None
-    _request: Request | None = None
+
+    def __init__(self, nodes: int) -> None:
+        self.nodes = nodes
+        self.verdict = UNDECIDED
+        self.token = b""
+        self.started_ns = self.ended_ns = self.valid_until_ns = 0
+        self._request: Request | None = None
 
     def begin(self, request: Request) -> None:
         """Attach the request whose result this object reports."""

@@ -100,7 +100,7 @@ def new_block(lock: RedisLock, caller: Caller | None = None) -> tuple[Block[Leas
     """Create the block and the lease for the ``with`` statement whose ``__enter__`` calls this function."""
     lease = new_lease(lock, caller, True)
     # Build the token label here, where the stack walk is shortest.
-    lease._note_label(label_of(lock, lease._caller, 3))
+    lease._note_label(label_of(lock, lease._caller, 4))
     return Block(anchor_of_block(3), lease._caller), lease
 
 

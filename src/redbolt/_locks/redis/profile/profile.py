@@ -239,7 +239,8 @@ def latest_profile(lock_type: type, nodes: tuple[Node, ...], options: tuple[Any,
     profile = profile_cache.get(_latest_key(lock_type))
     if profile is None or len(nodes) != 1 or nodes[0] is not profile.nodes[0]:
         return None
-    return profile if all(map(is_, options, profile.raw_options.values(), strict=False)) else None
+    matches = map(is_, options, profile.raw_options.values())  # noqa: B912 - a keyword makes `map` slow
+    return profile if all(matches) else None
 
 
 def _latest_key(lock_type: type) -> Hashable:
