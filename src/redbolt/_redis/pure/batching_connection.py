@@ -33,7 +33,7 @@ class BatchingConnection(Connection):
 
     max_backlog = _MAX_LOOP_BACKLOG
     # Above this backlog, requests wait; the remaining room is reserved for commands that cannot wait.
-    backlog_soft_limit = _MAX_LOOP_BACKLOG // 2
+    usual_soft_limit = _MAX_LOOP_BACKLOG // 2
 
     def __init__(
         self, conn_set: ConnectionSet, node: NodeState, now: int, node_timeout_ns: EncodedTimeout
