@@ -143,7 +143,7 @@ def test_all_followers_poll_if_the_attempts_ahead_hang(harness, callers, client,
         eventually(lambda: len(hanging) == len(locks))
     finally:
         harness.loop.call_soon_threadsafe(may_send.set)
-    serve(contenders, acquiring)
+        serve(contenders, acquiring)
 
 
 @pytest.mark.parametrize("api", ["threads"])
