@@ -53,6 +53,15 @@ assert seen == [sys.modules["valkey"]]
 undo()
 assert not is_patched()
 """
+WITH_DELEGATING_HOOK = """
+class Hook:
+    def find_spec(self, *arguments):
+        specs = (finder.find_spec(*arguments) for finder in sys.meta_path if finder is not self)
+        return next(filter(None, specs), None)
+
+sys.meta_path.insert(1, Hook())
+assert is_patched()
+"""
 INSTALL_DURING_IMPORT = """
 import threading
 
@@ -95,6 +104,7 @@ CASES = {
     "import later": IMPORT_LATER,
     "undo first": UNDO_FIRST,
     "with a tracer's hook": pytest.param(WITH_TRACER_HOOK, marks=pytest.mark.slow),
+    "with a hook that asks all others": pytest.param(WITH_DELEGATING_HOOK, marks=pytest.mark.slow),
     "install during the import": pytest.param(INSTALL_DURING_IMPORT, marks=pytest.mark.slow),
     "not installed": pytest.param(NOT_INSTALLED, marks=pytest.mark.slow),
     "a folder of that name": FOLDER_OF_THAT_NAME,

@@ -22,6 +22,7 @@ class ImportWatcher:
     def __init__(self, name: str, on_import: Callable[[], None]) -> None:
         self._name = name
         self._on_import = on_import
+        self._is_searching = False  # Python calls finders under its global import lock
 
     def start(self) -> None:
         sys.meta_path.insert(0, self)
@@ -33,13 +34,17 @@ class ImportWatcher:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != self._name:
+        if name != self._name or self._is_searching:  # a later finder may ask all others in turn
             return None
         # Python has asked the finders before this one already, and skips those that lack `find_spec`.
         finders = dropwhile(lambda finder: finder is not self, sys.meta_path.copy())
         later_finders = [finder for finder in finders if finder is not self and hasattr(finder, "find_spec")]
         specs = (finder.find_spec(name, path, target) for finder in later_finders)
-        spec = next(filter(None, specs), None)
+        self._is_searching = True
+        try:
+            spec = next(filter(None, specs), None)
+        finally:
+            self._is_searching = False
         if spec and spec.loader:  # a namespace package has no loader, and no code
             spec.loader = _NotifyingLoader(spec, self._on_import)  # type: ignore[assignment]
         return spec
