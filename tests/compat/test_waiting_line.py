@@ -10,11 +10,20 @@ import redis.asyncio
 
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
-from redbolt.compat.redis_py import _waiting_line
+from redbolt._redis.clients.patch_detection import Origin
+from redbolt.compat.redis_py import _waiting, _waiting_line
 from tests.support.clients import eventually, raw
 from tests.support.crowds import CREDENTIALS, LONG, TIMEOUT, add_user
 
 SLEEP = 100
+
+
+@pytest.fixture(autouse=True)
+def overrides_share_polls():
+    """The tests' locks override ``do_acquire`` only to observe it. ``undo()`` lets overrides count again."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_waiting, "origin_of", lambda method: Origin.LIBRARY)
+        yield patch
 
 
 @pytest.fixture
@@ -88,7 +97,7 @@ def test_follower_gives_up_at_its_timeout(callers, client, contenders):
 
 
 def test_follower_makes_its_last_attempt_if_the_lock_gets_another_timeout(
-    callers, client, contenders, pass_time
+    callers, client, contenders, pass_time, watches
 ):
     first = start_first(callers, contenders, callers.lock(client))
     attempts = []
@@ -99,11 +108,61 @@ def test_follower_makes_its_last_attempt_if_the_lock_gets_another_timeout(
 
     lock = callers.lock(client, sleep=SLEEP, after_attempt=remove_timeout)
     lock.blocking_timeout = 1.5 * SLEEP
-    followers = start_followers(callers, [lock])
+    followers = [callers.start(lock.acquire)]
+    eventually(lambda: len(watches) == 2 and watches[1]._last_poll_ns)
     pass_time(SLEEP / 2)
     followers += start_followers(callers, [callers.lock(client)])  # its refusal postpones the shared poll
     pass_time(SLEEP / 2)
     eventually(lambda: len(attempts) == 2)
+    serve(contenders, [first, *followers])
+
+
+def test_follower_makes_no_shared_poll_in_its_last_sleep(callers, client, contenders, pass_time, watches):
+    """The library would give up at the refusal, up to a whole sleep too early."""
+    first = start_first(callers, contenders, callers.lock(client))
+    attempts = []
+    lock = callers.lock(client, sleep=10 * SLEEP, after_attempt=attempts.append)
+    patient = callers.start(lock.acquire, blocking_timeout=11 * SLEEP)
+    eventually(lambda: len(watches) == 2 and watches[1]._place.line.poll_ns < now_ns() + 10 * SLEEP * 10**9)
+    polls = []
+    eager = callers.start(callers.lock(client, sleep=SLEEP, after_attempt=polls.append).acquire)
+    eventually(lambda: len(watches) == 3 and watches[2]._place in watches[2]._place.line.sleepers)
+
+    pass_time(1.5 * SLEEP)
+    eventually(lambda: len(attempts) + len(polls) > 2)
+    assert attempts == [False]
+    serve(contenders, [first, patient, eager])
+
+
+def test_polls_slow_down_when_the_shortest_sleep_has_left(callers, client, contenders, watches):
+    first = start_first(callers, contenders, callers.lock(client))
+    followers = start_followers(callers, [callers.lock(client, sleep=SLEEP) for _ in range(2)])
+    assert callers.do(callers.lock(client, sleep=0.01).acquire, blocking_timeout=0.05) is False
+    eventually(lambda: watches[0]._place.line.poll_ns > now_ns() + SLEEP / 2 * 10**9)
+    serve(contenders, [first, *followers])
+
+
+def test_overridden_attempt_runs_at_each_sleep(
+    callers, client, contenders, pass_time, watches, overrides_share_polls
+):
+    """It may check a flag for shutdown, or send a heartbeat."""
+    overrides_share_polls.undo()
+    first = start_first(callers, contenders, callers.lock(client))
+    attempts = [[] for _ in range(4)]
+    locks = [callers.lock(client, sleep=SLEEP, after_attempt=each.append) for each in attempts]
+    followers = [callers.start(lock.acquire) for lock in locks]
+    eventually(lambda: len(watches) == 1 + len(locks))
+    pass_time(SLEEP)
+    eventually(lambda: all(len(each) == 2 for each in attempts))
+    serve(contenders, [first, *followers])
+
+
+@pytest.mark.parametrize("mode", ["install"])
+def test_library_lock_shares_polls(callers, client, contenders, overrides_share_polls):
+    overrides_share_polls.undo()
+    first = start_first(callers, contenders, callers.lock(client))
+    followers = start_followers(callers, [client.lock("name", LONG, SLEEP, thread_local=False)])
+    assert len(next(iter(_waiting_line._lines.values())).sleepers) == 1
     serve(contenders, [first, *followers])
 
 

@@ -6,19 +6,23 @@ until they are first, and share their polls, since an attempt that is refused wo
 
 Rules:
 
-1. A poll is due one interval after the line's latest refusal. The interval is the shortest ``sleep`` that the
-   line has seen. One follower makes that poll, whatever the first waiter does.
+1. A poll is due one interval after the line's latest refusal. The interval is the shortest ``sleep`` in
+   the line. One follower makes that poll, whatever the first waiter does.
 2. If no refusal has followed within another interval, the followers poll one after another until one does. In
    an outage, each thus gets its own error, without waiting for the errors of those ahead.
-3. A follower makes the last attempt before its timeout itself.
+3. A follower makes the last attempt before its timeout itself. It makes no shared poll during the ``sleep``
+   before that, since the library would give up at the refusal.
 4. While the first waiter cannot track the key, only polls find a release. So each follower polls at its own
    ``sleep``.
+5. A lock with a ``do_acquire`` of its own also polls at its own ``sleep``. That method may check more than
+   the key, such as a flag for shutdown.
 """
 
 from __future__ import annotations
 
 import threading
 import weakref
+from collections import Counter
 from typing import Any, Final
 
 from redbolt._base import process
@@ -39,7 +43,7 @@ class _Line:
 
     Attributes:
         waiters: all of them, in order of arrival.
-        sleepers: the followers that are not making an attempt. Only the first has a timer for ``poll_ns``.
+        sleepers: the followers that can make a shared poll. Only the first has a timer for ``poll_ns``.
         poll_ns: when the next shared poll is due.
         shares_polls: False under rule 4.
     """
@@ -52,15 +56,33 @@ class _Line:
     def __init__(self) -> None:
         self.waiters = new_waiter_list()
         self.sleepers = new_waiter_list()
+        self._waiters_by_sleep: Counter[int] = Counter()
 
-    def note_refusal(self, sleep_ns: int) -> None:
-        """Record that a waiter with this ``sleep`` has just found the lock held."""
+    def add(self, waiter: Place) -> None:
+        """Append a waiter. The caller holds `_mutex`."""
+        self.waiters.append(waiter)
+        self._waiters_by_sleep[waiter.sleep_ns] += 1
+        self._interval_ns = min(self._interval_ns, waiter.sleep_ns)
+
+    def remove(self, waiter: Place) -> None:
+        """Remove a waiter if it is present. The caller holds `_mutex`."""
+        if waiter not in self.waiters:
+            return
+        _remove(self.sleepers, waiter)
+        _remove(self.waiters, waiter)
+        self._waiters_by_sleep[waiter.sleep_ns] -= 1
+        if self._waiters_by_sleep[waiter.sleep_ns] <= 0:
+            del self._waiters_by_sleep[waiter.sleep_ns]
+            if waiter.sleep_ns == self._interval_ns:
+                self._interval_ns = min(self._waiters_by_sleep, default=NEVER)
+
+    def note_refusal(self) -> None:
+        """Record that a waiter has just found the lock held."""
         with _mutex:
-            is_shortest = sleep_ns < self._interval_ns
-            self._interval_ns = min(self._interval_ns, sleep_ns)
+            previous_poll_ns = self.poll_ns
             self.poll_ns = now_ns() + self._interval_ns
             self._is_polling = False
-            if is_shortest:
+            if self.poll_ns < previous_poll_ns:
                 _wake_first(self.sleepers)
 
     def stop_sharing_polls(self) -> None:
@@ -88,12 +110,14 @@ class Place:
 
     Attributes:
         line: the line, after `join`.
+        sleep_ns: the waiter's ``sleep``.
         wake_event: wakes the waiter.
     """
 
     line: _Line
 
-    def __init__(self, engine: Sender, key: bytes, is_thread: bool) -> None:
+    def __init__(self, engine: Sender, key: bytes, sleep_ns: int, is_thread: bool) -> None:
+        self.sleep_ns = sleep_ns
         self._line_key = weakref.ref(engine), key
         self._max_wait_ns = MAX_WAIT_SLICE_NS if is_thread else NEVER
         self.wake_event = engine.wake_event()
@@ -102,7 +126,7 @@ class Place:
         """Go to the end of the line."""
         with _mutex:
             self.line = _lines.setdefault(self._line_key, _Line())
-            self.line.waiters.append(self)
+            self.line.add(self)
 
     def is_for(self, engine: Sender, key: bytes) -> bool:
         """Return whether the place is in the current line for an engine and key. A fork ends all lines."""
@@ -119,20 +143,38 @@ class Place:
             own_poll_ns: the end of the waiter's ``sleep``.
             last_poll_ns: the time of the last attempt before its timeout.
         """
+        must_poll = yield from self._share_polls(own_poll_ns, last_poll_ns - self.sleep_ns)
+        if must_poll:
+            return False
+        while not self.is_first():
+            if now_ns() >= last_poll_ns:
+                return False
+            yield self._wait_until(last_poll_ns)
+        return True
+
+    def _share_polls(self, own_poll_ns: int, end_ns: int) -> Operation[bool]:
+        """Be a sleeper until ``end_ns``, or until this waiter is first. Return True if it must poll."""
         line = self.line
         with _mutex:
             line.sleepers.append(self)
         try:
-            while not self.is_first():
-                until_ns = last_poll_ns if line.shares_polls else own_poll_ns
-                if now_ns() >= until_ns or line.claim_poll():
-                    return False
-                if line.shares_polls and _first_of(line.sleepers) is self:
-                    until_ns = min(until_ns, line.poll_ns)
-                yield Wait(self.wake_event, min(until_ns, now_ns() + self._max_wait_ns))
-            return True
+            while not self.is_first() and now_ns() < end_ns:
+                until_ns = end_ns
+                if line.claim_poll():
+                    return True
+                if not line.shares_polls:
+                    until_ns = own_poll_ns
+                elif _first_of(line.sleepers) is self:
+                    until_ns = min(end_ns, line.poll_ns)
+                yield self._wait_until(until_ns)
+                if not line.shares_polls and now_ns() >= own_poll_ns:
+                    return True
+            return False
         finally:
             _remove(line.sleepers, self)
+
+    def _wait_until(self, until_ns: int) -> Wait:
+        return Wait(self.wake_event, min(until_ns, now_ns() + self._max_wait_ns))
 
     def leave(self) -> None:
         """Leave the line, and pass on the waiter's duties. Idempotent."""
@@ -140,8 +182,7 @@ class Place:
             line = _lines.get(self._line_key)
             if line is None:
                 return
-            _remove(line.sleepers, self)
-            _remove(line.waiters, self)
+            line.remove(self)
             if not line.waiters:
                 _lines.pop(self._line_key, None)
 
