@@ -11,7 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from functools import WRAPPER_ASSIGNMENTS, update_wrapper
+from functools import WRAPPER_ASSIGNMENTS, cached_property, update_wrapper
 from types import FrameType, FunctionType, MethodType
 from typing import Any, Final, cast
 
@@ -48,8 +48,11 @@ _FUNCTION_ATTRIBUTES: Final = (
 class _BoundExits(original("_thread", "_local")):  # type: ignore[misc]
     """Gives each real thread a list of its own; see `last_exit`."""
 
-    def __init__(self) -> None:
-        self.last: list[weakref.ref[Any] | None] = [None]
+    @cached_property
+    def last(self) -> list[weakref.ref[Any] | None]:
+        # A signal handler or a finalizer may enter a block right now, and must get the same list.
+        last: list[weakref.ref[Any] | None] = vars(self).setdefault("last", [None])
+        return last
 
 
 _bound_exits = _BoundExits()
