@@ -51,7 +51,7 @@ class _BoundExits(original("_thread", "_local")):  # type: ignore[misc]
     @cached_property
     def last(self) -> list[weakref.ref[Any] | None]:
         # A signal handler or a finalizer may enter a block right now, and must get the same list.
-        last: list[weakref.ref[Any] | None] = vars(self).setdefault("last", [None])
+        last: list[weakref.ref[Any] | None] = self.__dict__.setdefault("last", [None])
         return last
 
 
