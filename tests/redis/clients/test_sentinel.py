@@ -321,6 +321,13 @@ def test_lease_is_lost_if_the_replica_confirms_no_renewal(engine_kind: str, grou
         lock.release()
 
 
+def is_promoted(replica: LocalNode) -> bool:
+    try:
+        return raw(replica, "INFO", "replication")["role"] == "master"
+    except redis.ConnectionError:  # the promotion closes all connections
+        return False
+
+
 @pytest.mark.slow
 def test_short_renewed_lease_has_no_second_holder_in_a_planned_failover(engine_kind: str) -> None:
     """The old primary accepts renewals until the sentinels announce the new one."""
@@ -329,7 +336,7 @@ def test_short_renewed_lease_has_no_second_holder_in_a_planned_failover(engine_k
         lock = Lock(group.url, "name", 0.6, renew=True, replicas=1, engine=engine_kind)
         assert lock.acquire(blocking_timeout=10 * SLACK)
         group.fail_over()
-        eventually(lambda: raw(replica, "INFO", "replication")["role"] == "master", 20)
+        eventually(lambda: is_promoted(replica), 20)
 
         rival = Lock(replica.url, "name", 30, replicas=0, engine=engine_kind)
         assert rival.acquire(blocking_timeout=10 * SLACK)

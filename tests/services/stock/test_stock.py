@@ -188,8 +188,9 @@ def test_calls_without_an_id_share_one_expiring_receipt(new_stock, valkey):
     new_stock().add({"chair": 300})
     for _ in range(300):
         new_stock().take({"chair": 1})
-    [receipt] = set(raw(valkey, "KEYS", "*")) - {b"stock:chair"}
+    [receipt] = raw(valkey, "KEYS", "*:receipt:*")
     assert 0 < raw(valkey, "TTL", receipt) <= 600
+    assert raw(valkey, "DBSIZE") == 4  # also the count, the history and the number of this process's checks
 
 
 @each_api

@@ -8,7 +8,7 @@ import redis
 
 import redbolt
 import redbolt.asyncio
-from redbolt._services.names.mistyped_fields import warn_of_missing_field
+from redbolt._services.names.mistyped_fields import _log_warning, warn_of_missing_field
 from redbolt._services.stock import changes, profile
 from tests.support.actors import each_api
 from tests.support.clients import eventually, raw
@@ -194,6 +194,7 @@ def test_call_returns_its_result_even_if_its_lock_is_lost(new_stock, valkey, mon
 @pytest.mark.parametrize("stock_type", [redbolt.Stock, redbolt.asyncio.Stock])
 def test_lock_name_with_a_mistyped_placeholder_warns_once(valkey, caplog, stock_type):
     warn_of_missing_field.cache_clear()
+    _log_warning.cache_clear()
     for ending in (
         "%s",
         "%d",

@@ -514,7 +514,7 @@ def test_connection_closed_between_renewals_causes_no_failed_renewal(
 def test_an_unresponsive_node_is_probed_while_a_lease_is_renewed(valkeys: LocalNodes, clock: Clock) -> None:
     """The node is probed even if there is no other connection and the engine has long been idle."""
     engine = engine_of(*valkeys)
-    lease = acquire_and_renew(engine, limit=0.3)
+    lease = acquire_and_renew(engine, limit=0.3, restore=None)  # so that it is not renewed early
     for node in valkeys:
         raw(node, "CLIENT", "KILL", "TYPE", "normal")
     valkeys[1].pause()
