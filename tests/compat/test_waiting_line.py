@@ -266,3 +266,25 @@ def test_stopped_event_loop_holds_up_no_other_waiter(callers, client, contenders
         stopped.run(asyncio.wait([task]))
         stopped.run(loop_client.aclose())
         stopped.run(redbolt.asyncio.close())
+
+
+def test_first_waiter_leaves_its_line_if_it_stops_asking_the_server(
+    api, harness, callers, client, contenders, overrides_share_polls
+):
+    """It no longer watches the key, so the waiters behind it would miss each release."""
+    overrides_share_polls.undo()
+    is_paused = threading.Event()
+
+    class PausableLock(harness.lock_class()):
+        def do_acquire(self, token):
+            if not is_paused.is_set():
+                return super().do_acquire(token)
+            return asyncio.sleep(0, False) if api == "tasks" else False
+
+    first = start_first(callers, contenders, PausableLock(client, "name", LONG, 0.05))
+    try:
+        is_paused.set()
+        eventually(lambda: not _waiting_line._lines)
+    finally:
+        is_paused.clear()
+        serve(contenders, [first])
