@@ -68,7 +68,7 @@ def test_package_works_without_deprecated_module_attributes(location, tmp_path, 
 
 
 def test_no_module_reads_a_deprecated_attribute_of_modules():
-    deprecated = re.compile("__loader__|__package__|__cached__")
+    deprecated = re.compile("__(?:loader|package|cached)__(?! = )")  # an assignment will go on working
     assert [file for file in PACKAGE.rglob("*.py") if deprecated.search(file.read_text())] == []
 
 
