@@ -23,7 +23,8 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import Counter
-from typing import Any, Final
+from collections.abc import MutableSequence
+from typing import Final
 
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
@@ -187,17 +188,17 @@ class Place:
                 _lines.pop(self._line_key, None)
 
 
-def _first_of(waiters: Any) -> Place | None:
+def _first_of(waiters: MutableSequence[Place]) -> Place | None:
     with _mutex:
         return waiters[0] if waiters else None
 
 
-def _wake_first(waiters: Any) -> None:
+def _wake_first(waiters: MutableSequence[Place]) -> None:
     if (first := _first_of(waiters)) is not None:
         first.wake_event.wake()
 
 
-def _remove(waiters: Any, waiter: Place) -> None:
+def _remove(waiters: MutableSequence[Place], waiter: Place) -> None:
     """Remove a waiter if it is present. If it was first, wake its successor."""
     with _mutex:
         was_first = _first_of(waiters) is waiter

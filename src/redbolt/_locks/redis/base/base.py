@@ -205,7 +205,6 @@ class LockBase(ABC):
         """Validate the constructor arguments and initialize the lock, without contacting a server."""
         key = self._key_of(options[_PREFIX_INDEX], name)
         profile = latest_profile(type(self), nodes, options)
-        is_like_latest = profile is not None
         if profile is None:
             profile = profile_for(type(self), nodes, options, partial(self._new_profile, nodes, options, key))
             if profile.engine_kind == "native" and native.set_up_from_cache(
@@ -218,13 +217,7 @@ class LockBase(ABC):
         attributes = vars(self)
         if "_lock_profile" in attributes:  # __init__ was called again on this object
             attributes["_own_queue"] = None
-        if is_like_latest and not attributes:
-            # The interpreter's fast attribute lookup needs a plain dict, which the one from `vars` is not.
-            # It also needs the class to know the names, which it has from the first lock's `update` below.
-            attributes = profile.attributes.copy()
-            object.__setattr__(self, "__dict__", attributes)
-        else:
-            attributes.update(profile.attributes)
+        attributes.update(profile.attributes)
         attributes["_lock_profile"] = profile
         attributes["name"] = name
         attributes["_server_key"] = key
