@@ -110,8 +110,8 @@ class ScriptedSentinel(ScriptedNode):
         if name == "SUBSCRIBE":
             data = b"".join(self._subscribe(peer, channel) for channel in arguments)
         elif name == "SENTINEL":
+            self._askers.append(peer)  # first, so that `wait_until_heard` counts no outdated answer
             data = self._describe(*arguments)
-            self._askers.append(peer)
             self.questions.append(arguments[0])
         else:
             data = reply(["pong", ""]) if name == "PING" else OK

@@ -294,7 +294,7 @@ def test_jobs_leaders_and_observers_work_on_a_database(database, request):
 
     request.addfinalizer(redbolt.observe(events.append))
     assert [job(), job(), asyncio.run(in_task())] == ["ran", "skipped", "skipped"]
-    assert [event.what for event in events] == ["acquired", "released", "refused", "refused"]
+    assert [event.what for event in events] == ["acquired", "released", "skipped", "skipped"]
     assert admin.who(servers, "report")[0].next_run
     assert admin.reset(servers, "report")
     assert asyncio.run(in_task()) == "ran"

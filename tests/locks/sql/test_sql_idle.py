@@ -42,11 +42,11 @@ def check_round_trips(server):
     assert list(counts.values()) == [DOCUMENTED_ROUND_TRIPS[SQL_ROW]] * 12, counts
 
 
-def test_lock_on_postgresql_takes_two_round_trips_after_an_idle_period(tls_postgresql):
+def test_postgresql_by_url_django_or_sqlalchemy_takes_two_round_trips_after_idling(tls_postgresql):
     check_round_trips(tls_postgresql)
 
 
-def test_lock_on_mariadb_takes_two_round_trips_after_an_idle_period(tls_mariadb):
+def test_mariadb_by_url_django_or_sqlalchemy_takes_two_round_trips_after_idling(tls_mariadb):
     check_round_trips(tls_mariadb)
 
 

@@ -176,6 +176,7 @@ async def move(lock, sentinel, primary):
     """Fail over, and wait until the lock's process knows it and no longer skips the node."""
     sentinel.fail_over(primary)
     await asyncio.to_thread(sentinel.wait_until_heard)
+    await run_loop_iterations()  # a callback tells the loop, and `to_thread` can return without yielding
     await eventually_async(lambda: not lock._lock_engine.unavailable())
 
 
