@@ -15,7 +15,7 @@ FULL_PLAN = Plan(passes=30, seconds=0.25)
 QUICK_PLAN = Plan(passes=12, seconds=0.09)
 PINNING_MODES = ("best", "apart", "together", "free")
 ASYNCIO_GROUPS = ("cycles", "tasks", "stock")
-COMMANDS_WITH_OWN_OPTIONS = ("stock", "handoff", "switch", "renew", "instructions")
+COMMANDS_WITH_OWN_OPTIONS = ("stock", "handoff", "switch", "renew", "instructions", "features")
 OVERVIEW_OPTIONS = {"tables", "quick", "nodes", "engine"}
 """Without a command, these options run the overview; any other option selects the detailed tables."""
 COMMANDS_HELP = """\
@@ -30,6 +30,7 @@ commands:
   workers       processes sell one item, also behind gunicorn; nine minutes, or seconds with --quick
 
 commands with their own options:
+  python -m bench features --help      each feature with threads, asyncio and gevent, on both engines
   python -m bench switch --help        migration paths from redis-py; confirm_release=False
   python -m bench stock --help         throughput of one contended lock
   python -m bench handoff --help       hand-off latency from holder to waiter
