@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from bench.features.command import GEVENT
 from bench.harness import environments
 from bench.harness.interrupts import run_and_exit, was_terminated
 from bench.harness.report import draw
@@ -28,12 +29,13 @@ ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "build" / "manual"
 PLAN = "--passes 8 --seconds 0.09"
 OVERVIEWS = "overview", "overview-2", "overview-3"
-FIRST_SECTION_RUNS = *OVERVIEWS, "gunicorn", "saturated"
+FIRST_SECTION_RUNS = *OVERVIEWS, "gunicorn", "saturated", "features"
 PLOTTED_ROWS = "workers?:.(Lock|Stock.take|after.install..)$"
 ARGUMENTS_BY_RUN = {
     **dict.fromkeys(OVERVIEWS, "overview"),
     "gunicorn": "workers --passes 3 --seconds 2 --rows gunicorn",
     "saturated": "workers --passes 3 --seconds 1.5 --rows holds",
+    "features": "features",
     "switch": "switch --only clients",
     "fleet": "switch --only fleet",
     "usage": "usage",
@@ -317,8 +319,22 @@ def databases() -> str:
     return markdown(("calls per second (speed vs. the statements alone)", *servers), body)
 
 
+def feature_tables() -> Iterator[str]:
+    """Yield two tables: each feature by interface and engine, and the starts of processes."""
+
+    def table(title: str, columns: Mapping[str, Rows]) -> str:
+        names = next(iter(columns.values()))
+        body = ((name, *(format_ratio(each[name]["speed"]) for each in columns.values())) for name in names)
+        return markdown((title, *columns), body)
+
+    results = read("features")
+    yield table("speed vs. the peer", results["interfaces"])
+    yield table("from start to exit", {"speed vs. the peer": results["starts"]})
+
+
 def tables() -> Iterator[str]:
     """Yield the tables of docs/performance.md, after its first section, in their order."""
+    yield from feature_tables()
     yield from usage_tables()
     yield migration_table()
     yield workers()
@@ -391,7 +407,8 @@ def performance(
 def write_pages(into: Path, only_overview: bool = False) -> None:
     """Write the manual's pages and the READMEs, with updated figures, under the folder ``into``."""
     old = {name: (ROOT / name).read_text(encoding="utf-8") for name in (*READMES, PERFORMANCE, QUEUE)}
-    figures = readme_figures.comparisons([read(name) for name in OVERVIEWS], read("gunicorn"))
+    gevent = read("features")["interfaces"][GEVENT]
+    figures = readme_figures.comparisons([read(name) for name in OVERVIEWS], read("gunicorn"), gevent)
     readme_table = readme_figures.readme_table(figures)
     new = {name: readme_figures.with_figures(old[name], [readme_table]) for name in READMES}
     new[PERFORMANCE] = performance(old[PERFORMANCE], figures, only_overview)

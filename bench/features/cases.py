@@ -34,7 +34,7 @@ CART_SCRIPT = """
 local before = redis.call('get', KEYS[1])
 if before then return cjson.decode(before) end
 for i = 2, #KEYS do
-  if tonumber(redis.call('get', KEYS[i])) < tonumber(ARGV[i - 1]) then return redis.error_reply('sold out') end
+  if redis.call('get', KEYS[i]) - ARGV[i - 1] < 0 then return redis.error_reply('sold out') end
 end
 local left = {}
 for i = 2, #KEYS do left[i - 1] = redis.call('decrby', KEYS[i], ARGV[i - 1]) end
@@ -168,17 +168,17 @@ class Cases:
             held = self._peer_lock("counts")
             yield held.acquire()
             counts = yield client.mget(keys)
-            yield client.mset({key: int(count or 0) - 1 for key, count in zip(keys, counts, strict=True)})
+            yield client.mset({key: int(count or 0) + 1 for key, count in zip(keys, counts, strict=True)})
             yield held.release()
 
-        def sell(tx: Any) -> None:
+        def increment(tx: Any) -> None:
             for key in keys:
-                tx[key] = int(tx.get(key, 0)) - 1
+                tx[key] = int(tx.get(key, 0)) + 1
 
         label = "one key" if size == 1 else f"{size} keys"
         rows: dict[str, Call] = {
-            f"transaction, {label}": lambda number: block(lock().transaction(*keys), sell),
-            f"update, {label}": lambda number: lock().update(sell, *keys),
+            f"transaction, {label}": lambda number: block(lock().transaction(*keys), increment),
+            f"update, {label}": lambda number: lock().update(increment, *keys),
         }
         return Group(self._steps(peer), rows)
 

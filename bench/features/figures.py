@@ -15,7 +15,7 @@ PEER = "peer"
 
 
 class Figures(TypedDict):
-    """A row's median speed as a multiple of its peer's, and the microseconds per call of both in each pass."""
+    """A row's median speed as a multiple of its peer's, and the microseconds per call in each pass."""
 
     speed: float
     us: list[float]

@@ -40,7 +40,7 @@ def measure(url: str, plan: Plan) -> Iterator[tuple[str, Figures]]:
         [_python(PEER, "-c", "import redis"), _python("a process that calls install()", "-c", INSTALL)],
         [
             _python(PEER, "-c", LOCK_ONCE, url),
-            _python("the same, with one lock", "-c", f"{INSTALL}\n{LOCK_ONCE}", url),
+            _python("a process that also locks once", "-c", f"{INSTALL}\n{LOCK_ONCE}", url),
         ],
         [
             _python(PEER, "-c", PEER_COMMAND, url),

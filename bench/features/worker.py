@@ -17,6 +17,7 @@ from bench.features.cases import Cases, Group
 from bench.features.figures import PEER, Figures, compare
 from bench.features.interfaces import Awaiting, Blocking, Interface
 from bench.harness.cpu_pinning import CpuPinning, can_pin
+from bench.harness.interrupts import run_and_exit
 from bench.harness.patching import INSTALLED
 from bench.harness.runner import Plan
 from bench.switch.request_rows import compat_installed
@@ -56,4 +57,4 @@ def main(job: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    main(json.loads(sys.argv[1]))
+    run_and_exit(lambda: main(json.loads(sys.argv[1])))

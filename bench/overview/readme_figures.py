@@ -8,7 +8,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from bench.harness.patching import INSTALLED
-from bench.workers.shop import REDIS_PY
+from bench.workers.shop import LUA_WITH_WAIT, REDIS_PY, REDIS_PY_WITH_WAIT
 
 __all__ = [
     "FIGURE_TABLE",
@@ -37,6 +37,10 @@ LOOPBACK_SALES = "Sales per second on loopback"
 CATALOGUE_SALES = "Sales per second of 1,000 items"
 REDLOCK_SALES = "Sales per second under a RedLock"
 STOCK_SALES = "Sales per second without a lock"
+REPLICA_LOCK = "With a replica, {}: time to acquire"
+REPLICA_TRANSACTION = "With a replica, {}: sales per second under a lock"
+REPLICA_STOCK = "With a replica, {}: sales per second with an order id"
+WITH_RTT, ON_LOOPBACK = "+0.5 ms RTT", "on loopback"
 GUNICORN, RUSH = "32 gunicorn", "a rush"
 
 FIGURE_TABLE = re.compile(r"(?m)^\|.*\n\|---(?:\|--:)+\|\n(?:\|.*\n)+")
@@ -48,7 +52,10 @@ MAX_BAR_RATIO = 8
 
 
 class Comparison(NamedTuple):
-    """One row of a table. The first column is the alternative, and the others are redbolt's."""
+    """One row of a table. The first column is the alternative, and the others are redbolt's.
+
+    One of redbolt's columns is empty if it cannot do what the row measures.
+    """
 
     columns: Sequence[Runs]
     more_is_better: bool = False
@@ -96,12 +103,13 @@ def section(results: Results, title: str) -> Mapping[str, Any]:
     return found
 
 
-def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Comparison]]:
+def comparisons(overviews: Sequence[Results], gunicorn: Results, gevent: Results) -> list[list[Comparison]]:
     """Return the rows of each table that opens docs/performance.md, in their order.
 
     Args:
         overviews: several runs of ``bench overview``.
         gunicorn: one run of ``bench workers``. Each of its passes counts as a run.
+        gevent: that column of ``bench features``. Its passes count as runs too.
     """
 
     def overview(title: str, *names: str) -> list[Runs]:
@@ -114,9 +122,12 @@ def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Co
 
     locks = "redis-py", INSTALLED, "Lock"
     redlocks = "redlock-py", "RedLock"
+    peer_with_replica, lock_with_replica = overview(REPLICA_LOCK.format(WITH_RTT), REDIS_PY_WITH_WAIT, "Lock")
     one_server = [
         Comparison(overview(LOOPBACK_LOCK, *locks), unit=" µs"),
+        Comparison([gevent["Lock"]["peer_us"], gevent[INSTALLED]["us"], gevent["Lock"]["us"]], unit=" µs"),
         Comparison(overview(REMOTE_LOCK, *locks), unit=" µs"),
+        Comparison([peer_with_replica, [], lock_with_replica], unit=" µs"),
         Comparison(overview(CATALOGUE_SALES, *locks), more_is_better=True),
         Comparison(overview(LOCK_SALES, *locks), more_is_better=True),
         Comparison(overview(LOOPBACK_SALES, *locks), more_is_better=True),
@@ -136,7 +147,15 @@ def comparisons(overviews: Sequence[Results], gunicorn: Results) -> list[list[Co
         Comparison(overview(LOCK_SALES, "redis-py", "transaction"), more_is_better=True),
         Comparison(overview(STOCK_SALES, "Lua script", "Stock.take"), more_is_better=True),
     ]
-    return [one_server, behind_gunicorn, five_servers, hot_item]
+    replicated_sales = [
+        Comparison(overview(title.format(network), *names), more_is_better=True)
+        for title, *names in (
+            (REPLICA_TRANSACTION, REDIS_PY_WITH_WAIT, "transaction"),
+            (REPLICA_STOCK, LUA_WITH_WAIT, "Stock.take"),
+        )
+        for network in (WITH_RTT, ON_LOOPBACK)
+    ]
+    return [one_server, behind_gunicorn, five_servers, hot_item, replicated_sales]
 
 
 def readme_table(tables: Sequence[Sequence[Comparison]]) -> list[Comparison]:
@@ -167,6 +186,11 @@ def cells(row: Comparison) -> list[str]:
 
     The best median is bold, unless a range makes its cell overlap one with a worse median.
     """
+    measured = iter(_measured_cells(row._replace(columns=[runs for runs in row.columns if runs])))
+    return [next(measured) if runs else "n/a" for runs in row.columns]
+
+
+def _measured_cells(row: Comparison) -> list[str]:
     alternative, *ours = row.columns
     unstable = [_is_unstable(runs, alternative) for runs in ours]
     # Either side of a ratio can make it vary, so the alternative shows its range too.

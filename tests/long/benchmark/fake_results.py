@@ -1,13 +1,14 @@
 """Fake results of ``python -m bench.manual``.
 
-The overview is a real run, recorded on a busy machine. Its sales on loopback, after ``install()`` and of a
-catalogue have made-up figures, as do the other parts.
+The overview is a real run, recorded on a busy machine. Its sales on loopback, after ``install()``, of a
+catalogue and with a replica have made-up figures, as do the other parts.
 """
 
 import json
 from pathlib import Path
 
 from bench import manual
+from bench.features.command import COLUMNS
 from bench.overview import readme_figures
 
 RECORDED = Path(__file__).with_name("recorded")
@@ -40,6 +41,11 @@ ROWS = {
     "ways": {"ways": {manual.PLAIN_CONNECTION: None, "TLS": None}},
 }
 """The rows to fake, as ``{part: {table: {row: its peer}}}``."""
+REPLICA_ROWS = {
+    readme_figures.REPLICA_LOCK: {"redis-py + WAIT": 3000, "Lock": 2100},
+    readme_figures.REPLICA_TRANSACTION: {"redis-py + WAIT": 210, "transaction": 420},
+    readme_figures.REPLICA_STOCK: {"script + WAIT": 900, "Stock.take": 800},
+}
 
 
 def overview():
@@ -60,7 +66,21 @@ def overview():
         {"name": "Lock", "kind": "ours", "value": 1300, "text": "1,300; p99 200 ms"},
     ]
     results["sections"].append({"title": "Sales per second of 1,000 items, +0.5 ms RTT", "rows": rows})
+
+    for title, names in REPLICA_ROWS.items():
+        for network, scale in (readme_figures.WITH_RTT, 1), (readme_figures.ON_LOOPBACK, 10):
+            rows = [
+                {"name": name, "kind": kind, "value": scale * value, "text": ""}
+                for kind, (name, value) in zip(("peer", "ours"), names.items(), strict=True)
+            ]
+            results["sections"].append({"title": title.format(network), "rows": rows})
     return results
+
+
+def features():
+    times = {"after install()": 80, "Lock": 70}
+    column = {name: {"speed": 7.7, "us": [us] * 3, "peer_us": [150] * 3} for name, us in times.items()}
+    return {"interfaces": {each.title: column for each in COLUMNS}, "starts": {"a start": {"speed": 7.7}}}
 
 
 def row(name, peer):
@@ -93,6 +113,7 @@ def write_results(folder):
     folder.mkdir()
     parts = {
         **dict.fromkeys(manual.OVERVIEWS, overview()),
+        "features": features(),
         "switch": {"clients": {"plain": {"install()": 7.7}, "subclass": {"install()": 7.7}}},
         "fleet": {"fleet": [{"unmigrated": "redis-py, sleep=0.005", "migrated": "Lock", "share": 0.77}]},
         "server": {

@@ -57,7 +57,9 @@ def rewritten_folder(folder):
 def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_folder):
     one_server = [
         ["89 µs", "41 µs", "**23 µs**"],
+        ["150 µs", "80 µs", "**70 µs**"],
         ["1,625 µs", "1,429 µs", "**1,395 µs**"],
+        ["3,000 µs", "n/a", "**2,100 µs**"],
         ["1,000", "1,200", "**1,300**"],
         ["289", "**300**", "289"],
         ["3,000", "**3,300**", "2,000"],
@@ -72,6 +74,10 @@ def test_headline_tables_are_filled_with_the_measured_figures(page, rewritten_fo
         ["49", "**118**"],
         ["289", "**626**"],
         ["2,877", "**4,514**"],
+        ["210", "**420**"],
+        ["2,100", "**4,200**"],
+        ["**900**", "800"],
+        ["**9,000**", "8,000"],
     ]
 
     expected = one_server if page in manual.READMES else one_server + others
