@@ -45,9 +45,11 @@ def test_both_readmes_have_the_same_code_examples():
 
 
 def test_both_readmes_have_the_same_figures():
-    english, chinese = (re.findall(r"(?m)(?<=\S )(?:\| [*\d][^|\n]*)+\|$", read(page)) for page in READMES)
+    english, chinese = (
+        re.findall(r"(?m)(?<=\S )(?:\| (?:[*\d]|n/a)[^|\n]*)+\|$", read(page)) for page in READMES
+    )
 
-    assert len(english) == 10
+    assert len(english) == 12
     assert english == chinese
 
 
