@@ -126,7 +126,7 @@ def test_performance_page_opens_with_the_figures_of_the_readme():
 
 @pytest.mark.parametrize("page", manual.READMES)
 def test_readme_names_the_versions_that_its_figures_show(page):
-    method = read(manual.ROOT, manual.PERFORMANCE).partition("## Method")[2]
+    method = read(manual.ROOT, manual.PERFORMANCE).partition("## Method")[2].replace("\n", " ")
     version = re.search(r"They show (redbolt [\d.]+\d)", method)[1]
     python = re.search(r"C(Python \d+\.\d+)", method)[1]
 

@@ -187,7 +187,10 @@ def signal_check_offsets(code: CodeType) -> frozenset[int]:
         if name == "JUMP_BACKWARD":  # execution continues at the jump's target
             found.add(instruction.argval)
         # Skip a RESUME after `yield from` or `await`: the exception would not reach the inner generator.
-        handled = name.startswith("CALL") or (name == "RESUME" and argument & 3 < 2)
+        is_resume = name == "RESUME" and argument & 3 < 2
+        # CALL_INTRINSIC checks no signal. It also runs when Python closes an unfinished generator.
+        is_call = name.startswith("CALL") and not name.startswith("CALL_INTRINSIC")
+        handled = is_resume or is_call
     return frozenset(found)
 
 
