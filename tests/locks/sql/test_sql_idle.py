@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import redbolt
+from redbolt._locks.sessions import claims
 from redbolt.sql import Lock
 from tests.locks.sql.helpers import TIMEOUT, engine_for, listen
 from tests.locks.sql.idle_time import stay_idle
@@ -152,3 +153,15 @@ def test_idle_connections_are_bounded_with_one_engine_per_job(database, clock):
         lock = lock_with_idle_connection(engine_for(database.url, "psycopg"))
     stay_idle(lock, clock, 4)
     eventually(lambda: len(database.sessions()) == 4, 20)
+
+
+def test_thread_that_reports_losses_does_not_wait_again_after_the_last_release(database, monkeypatch):
+    supervisor = claims._Supervisor()
+    monkeypatch.setattr(claims, "_supervisor", supervisor)
+    monkeypatch.setattr(claims, "_POLL_INTERVAL_NS", 600_000_000_000)
+    with Lock(database.url, "job", 3600, on_lost=print):
+        assert supervisor._monitor_thread.is_running
+
+    supervisor._changed.set()  # ends the wait that began while the lock was held
+
+    eventually(lambda: not supervisor._monitor_thread.is_running)

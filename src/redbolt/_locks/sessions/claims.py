@@ -136,7 +136,9 @@ class _Supervisor:
                 else:
                     del self._claims[claim]
                     self._handle_end(claim)
-        self._changed.wait((until_ns - now_ns()) / 1e9)
+        # After a late patch by gevent, a wait creates a hub. That can deadlock with the main thread's hub.
+        if self._claims:
+            self._changed.wait((until_ns - now_ns()) / 1e9)
 
     def _handle_end(self, claim: Claim) -> None:
         callbacks = {id(given): wrapped for given, wrapped in claim.listeners}
