@@ -103,12 +103,14 @@ def test_host_name_is_logged_with_its_address(
 
 
 def test_background_connections_are_logged_while_the_caller_does_nothing(
-    make: Make, valkey: LocalNode, debug: pytest.LogCaptureFixture
+    make: Make, valkey: LocalNode, debug: pytest.LogCaptureFixture, clock: Callable[[float], None]
 ) -> None:
-    lock = make(valkey.url, timeout=0.6, renew=True)
+    lock = make(valkey.url, timeout=60, renew=True)
     assert lock.acquire()
+    clock(25)  # the first renewal is due
     eventually(lambda: lines(debug).count(opened(valkey)) >= 2)
     disconnect(valkey)
+    clock(25)  # the next renewal finds its connection closed
     eventually(lambda: any(line.startswith(discarded(valkey, "")) for line in lines(debug)))
 
 
