@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -15,7 +14,7 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from bench.arguments import json_file
+from bench.arguments import json_file, rows_pattern
 from bench.features import starts
 from bench.features.figures import Figures
 from bench.harness.runner import Plan
@@ -48,7 +47,7 @@ COLUMNS = (
 def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench features", description=__doc__)
     add = parser.add_argument
-    add("--rows", default="", metavar="REGEX", help='only the matching cases, such as "Stock" or "start"')
+    add("--rows", type=rows_pattern, default="", metavar="REGEX", help='only cases like "Stock" or "start"')
     add("--passes", type=int, default=3, metavar="N", help="how many times each row is measured; default: 3")
     add("--seconds", type=float, default=0.15, metavar="S", help="length of a slice; default: 0.15")
     add("--json", type=json_file, metavar="FILE", help="write all figures as JSON")
@@ -57,7 +56,8 @@ def parse_arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 def measure(column: Column, urls: Sequence[str], args: argparse.Namespace) -> dict[str, Figures]:
     print(f"bench: {column.title}", file=sys.stderr)
-    job = json.dumps({**vars(args), "urls": urls, "is_async": column.is_async})
+    options = {"passes": args.passes, "seconds": args.seconds, "rows": args.rows.pattern}
+    job = json.dumps({**options, "urls": urls, "is_async": column.is_async})
     command = [sys.executable, *column.launcher, "bench.features.worker", job]
     output = subprocess.check_output(command, cwd=ROOT, env={**os.environ, "REDBOLT_ENGINE": column.engine})
     figures: dict[str, Figures] = json.loads(output)
@@ -77,7 +77,7 @@ def main(argv: Sequence[str]) -> int:
     with LocalNodes(5) as nodes:
         urls = [node.url for node in nodes]
         columns = {column.title: measure(column, urls, args) for column in COLUMNS}
-        if re.search(args.rows, "start", re.IGNORECASE):
+        if args.rows.search("start"):
             processes = dict(starts.measure(urls[0], Plan(args.passes, args.seconds)))
 
     Console(width=120).print(speed_table(columns), "", speed_table({"from start to exit": processes}))

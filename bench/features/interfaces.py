@@ -38,6 +38,7 @@ class Blocking:
         self.run(steps)
 
     def block(self, context: Any, body: Callable[[Any], object] = id) -> None:
+        """Run ``body`` in a ``with`` block. The default is a cheap call without any effect."""
         with context as entered:
             body(entered)
 
