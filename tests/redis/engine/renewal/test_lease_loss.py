@@ -593,22 +593,26 @@ def test_extend_cannot_shorten_a_renewed_lease(deployment: ProxiedDeployment) ->
 
 @pytest.mark.timing
 def test_extend_adds_to_the_time_left_since_the_last_renewal(deployment: ProxiedDeployment, clock) -> None:
+    """With several servers, a heartbeat renews the lease after one quiet second."""
+    quiet_seconds = 5 if len(deployment.servers) == 1 else 0
+    extended = 30 - quiet_seconds + 10
     with make_renewed_lock(deployment) as lock:
         clock(10.1)
         wait_for_renewal(lock, 1)
-        clock(5)
-        lock.extend(10)  # extends the remaining time from 25 s to 35 s
-        assert lock.left() < 35
+        clock(quiet_seconds)
+        lock.extend(10)
+        assert lock.left() < extended
         with timing_check():
-            assert lock.left() > 34 - TOLERANCE
-        eventually(lambda: has_full_ttl(deployment, lease=35))
-        clock(5)
+            assert lock.left() > extended - 1 - TOLERANCE
+        eventually(lambda: has_full_ttl(deployment, lease=extended))
+        clock(extended - 30)
         assert lock.reacquire()
         assert lock.left() < 30
         with timing_check():
             assert lock.left() > 29 - TOLERANCE
+        before = renewal_count(lock)
         clock(10.1)
-        wait_for_renewal(lock, 2)
+        wait_for_renewal(lock, before + 1)
 
 
 # ---- nodes that fail for a while ----
