@@ -117,7 +117,9 @@ def test_extend_under_fault_lengthens_lease_only_with_quorum(faulty_nodes: Fault
 def test_release_under_fault_needs_quorum_and_can_be_retried_if_unconfirmed(
     faulty_nodes: FaultyNodes,
 ) -> None:
-    """An unconfirmed release can be retried until a quorum confirms it, and then raises no error."""
+    """An unconfirmed release can be retried until a quorum confirms it, and then raises no error. After a
+    connection reset, the release retries once by itself.
+    """
     lock = faulty_nodes.lock(NAME, timeout=10)
     assert lock.acquire()
     faulty_nodes.start_fault()
@@ -126,6 +128,9 @@ def test_release_under_fault_needs_quorum_and_can_be_retried_if_unconfirmed(
             lock.release()
     elif faulty_nodes.has_quorum:
         with timing_check(LockLost), finishes_within(FAULT_TIMEOUT + TOLERANCE):
+            lock.release()
+    elif faulty_nodes.fault == "cut":
+        with timing_check(ReleaseUnconfirmed), finishes_within(FAULT_TIMEOUT + TOLERANCE):
             lock.release()
     else:
         with finishes_within(FAULT_TIMEOUT + TOLERANCE), pytest.raises(ReleaseUnconfirmed) as caught:
@@ -220,3 +225,23 @@ def test_blocking_acquire_succeeds_when_nodes_recover(faulty_nodes: FaultyNodes)
     faulty_nodes.clear_faults()
     assert waiting.result(2)
     eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("faulty_nodes", ["lock"], indirect=True)
+@pytest.mark.parametrize("fault", ["cut"], indirect=True)
+def test_reconnect_of_the_watchdog_does_not_hold_up_the_next_call(faulty_nodes: FaultyNodes) -> None:
+    """After a reset, only one connect is allowed until the node replies. The watchdog makes it for an undo,
+    so it has to read that reply at once. The node timeout is shorter than the pause between two connects.
+    """
+    lock = faulty_nodes.lock(NAME)
+    faulty_nodes.bad[0].proxy.delay(down=0.005)  # on loopback, the reply may come before the watchdog sleeps
+    faulty_nodes.start_fault()
+    with pytest.raises(NodesUnavailable):
+        lock.acquire()
+    eventually(key_is_absent(faulty_nodes.servers(), NAME), 1)
+
+    with timing_check(NodesUnavailable):
+        assert lock.acquire()
+    with timing_check(ReleaseUnconfirmed):
+        lock.release()
