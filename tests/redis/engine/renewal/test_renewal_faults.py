@@ -218,7 +218,7 @@ def test_a_recovered_node_is_detected_without_new_requests(
     engine: Engine, valkeys: LocalNodes, clock: Clock
 ) -> None:
     """While there is a lease to renew, the watchdog probes the node, however old the last request is."""
-    lease = acquire_and_renew(engine, limit=0.3)
+    lease = acquire_and_renew(engine, limit=0.3, restore=None)  # so that it is not renewed early
     valkeys[2].pause()
     clock(RENEWAL_DUE)
     eventually(lambda: lease.renewal.renewed == 1 and not lease.renewal.busy)
