@@ -17,7 +17,7 @@ from tests.long.release.tools import PYPROJECT, ROOT, TOOLS, ReleaseCheckError, 
 from tests.long.release.workflow_dry_run import TAG
 
 DIST = ROOT / "dist"
-NOT_SHIPPED = (".ci/", ".git")  # prefixes of paths that only the repository needs
+NOT_SHIPPED = (".ci/", ".git", ".python-version")  # prefixes of paths that only the repository needs
 GENERATED = ("PKG-INFO", "setup.cfg", "src/redbolt.egg-info/", "_core/hiredis/", PYPI_README)
 
 
