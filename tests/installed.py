@@ -9,7 +9,6 @@ in a folder that has `tests` and `pyproject.toml`, but not the sources.
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -37,7 +36,7 @@ def find_engine_problem(wanted: list[str]) -> str:
         return f"the engine is {choice}, not {wanted[0]}"
     if "native" in wanted and (cause := load("native").why_no_tls()):
         return f"the native engine has no TLS: {cause}"
-    if "native" not in wanted and not re.search("install redbolt again|needs the GIL", choice.reason):
+    if "native" not in wanted and "reinstall redbolt" not in choice.reason:
         return f"it does not say how to get the native engine: {choice.reason}"
     return ""
 
