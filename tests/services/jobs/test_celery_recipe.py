@@ -97,4 +97,6 @@ def test_task_is_retried_after_an_error_from_the_recipes_redis_client(valkey, tm
     runs = 1 if command == "EXISTS" else 2  # work that was not recorded is repeated
     with worker:
         assert finish(valkey, *["end"] * runs) == runs
+        # Celery queues the retry before it sends the signal, so another process may finish first.
+        eventually(lambda: raw(valkey, "EXISTS", "retried"), TIMEOUT)
     assert raw(valkey, "GET", "retried") == b"1"
