@@ -421,8 +421,8 @@ class Maintenance:
             return
         self._schedule_run(due_ns)
         # Until a suspect node's reply is read, no other connect may start.
-        is_doubted = node.unresponsive or node.is_suspect
-        urgent = is_doubted or conn.state != READY or conn.out or conn.may_fall_back()
+        may_be_down = node.unresponsive or node.is_suspect
+        urgent = may_be_down or conn.state != READY or conn.out or conn.may_fall_back()
         if (urgent or node.failed_undos or self._pool.closed_ns) and conn.polled[0] != -1:
             self.descriptors[conn.polled[0]] = conn.polled[1]
 
