@@ -39,11 +39,12 @@ def run_in_workers(coroutines):
 
 
 def test_each_user_gets_exactly_the_limit_from_all_workers(api, valkey):
-    async def worker():
-        app = api.create_app(valkey.url, node_timeout=60)
+    async def worker(app):
         return await asyncio.gather(api.send(app, user=1, requests=15), api.send(app, user=2, requests=15))
 
-    by_worker = run_in_workers([worker() for _ in range(WORKERS)])
+    # FastAPI builds an app under `warnings.catch_warnings`, which is not thread-safe.
+    apps = [api.create_app(valkey.url, node_timeout=60) for _ in range(WORKERS)]
+    by_worker = run_in_workers([worker(app) for app in apps])
 
     for user_responses in zip(*by_worker, strict=True):
         responses = [response for sent in user_responses for response in sent]
