@@ -21,6 +21,7 @@ class Text(NamedTuple):
 NOT_IDEMPOTENT = "after an error from a proxy, the fallback from digest to text could run it twice"
 SHORTENS = "a shortening has no fallback, which could run after a later write"
 NOT_AWAITED = "nobody awaits the reply, so a repeat after NOSCRIPT could follow a later write, or the exit"
+NOT_PROBED = "an event loop sends no probe for the plain command while its quit of the queue is unanswered"
 PIPELINED = "it is pipelined with another command, and so has no fallback"
 
 TEXTS = {
@@ -35,7 +36,10 @@ TEXTS = {
     "read_renew": Text(SHORTENS, ("read-lock shorten",)),
     "write_renew": Text(SHORTENS, ("write-lock shorten",)),
     "permit_renew": Text(SHORTENS, ("Semaphore shorten",)),
-    "release": Text(NOT_AWAITED, ("Lock unconfirmed", "RedLock unconfirmed", "MultiLock unconfirmed")),
+    "release": Text(
+        f"{NOT_AWAITED}; in a crowd, {NOT_PROBED}",
+        ("Lock unconfirmed", "RedLock unconfirmed", "MultiLock unconfirmed", "install crowd", "compat crowd"),
+    ),
     "reentrant_undo": Text(NOT_AWAITED, ("Reentrant* unconfirmed", "FencedLock unconfirmed")),
     "fair_release": Text(NOT_AWAITED, ("FairLock unconfirmed", "FairLock timeout")),
     "read_release": Text(NOT_AWAITED, ("read-lock unconfirmed", "read-lock timeout")),
