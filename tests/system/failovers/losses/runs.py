@@ -88,6 +88,8 @@ class Run:
         setup = {
             "url": self._deployment.url,
             "options": {"replicas": 0} if self._plan.is_control else {},
+            # A control run loses sales on purpose, and its stock must go on selling.
+            "stock_options": {"fail_on_data_loss": False} if self._plan.is_control else {},
             "pause": self._plan.pause,
             "seed": self._plan.seed,
             "journal": str(self._folder / "journal"),

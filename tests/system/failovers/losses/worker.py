@@ -39,7 +39,7 @@ class Worker:
         self.is_async = api == "tasks"
         self.api = redbolt.asyncio if self.is_async else redbolt
         self.options = {"engine": engine, **setup["options"]}
-        self.stock = self.api.Stock(self.url, prefix=journal.STOCK, **self.options)
+        self.stock = self.api.Stock(self.url, prefix=journal.STOCK, **self.options, **setup["stock_options"])
         self.has_ended = threading.Event()
         self._errors: set[tuple[str, type]] = set()
         self._journal = os.open(setup["journal"], os.O_WRONLY | os.O_APPEND)
