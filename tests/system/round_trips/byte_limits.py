@@ -21,7 +21,6 @@ class Text(NamedTuple):
 NOT_IDEMPOTENT = "after an error from a proxy, the fallback from digest to text could run it twice"
 SHORTENS = "a shortening has no fallback, which could run after a later write"
 NOT_AWAITED = "nobody awaits the reply, so a repeat after NOSCRIPT could follow a later write, or the exit"
-NOT_PROBED = "an event loop sends no probe for the plain command while its quit of the queue is unanswered"
 PIPELINED = "it is pipelined with another command, and so has no fallback"
 
 TEXTS = {
@@ -36,10 +35,7 @@ TEXTS = {
     "read_renew": Text(SHORTENS, ("read-lock shorten",)),
     "write_renew": Text(SHORTENS, ("write-lock shorten",)),
     "permit_renew": Text(SHORTENS, ("Semaphore shorten",)),
-    "release": Text(
-        f"{NOT_AWAITED}; in a crowd, {NOT_PROBED}",
-        ("Lock unconfirmed", "RedLock unconfirmed", "MultiLock unconfirmed", "install crowd", "compat crowd"),
-    ),
+    "release": Text(NOT_AWAITED, ("Lock unconfirmed", "RedLock unconfirmed", "MultiLock unconfirmed")),
     "reentrant_undo": Text(NOT_AWAITED, ("Reentrant* unconfirmed", "FencedLock unconfirmed")),
     "fair_release": Text(NOT_AWAITED, ("FairLock unconfirmed", "FairLock timeout")),
     "read_release": Text(NOT_AWAITED, ("read-lock unconfirmed", "read-lock timeout")),
@@ -56,6 +52,10 @@ TEXTS = {
     "stock/read_holds": Text(PIPELINED, ("Stock reservations",)),
     "stock/read_records": Text(PIPELINED, ("Stock order",)),
 }
+
+# A task does not wait for the reply when it leaves the queue of a redis-py lock, and an event loop sends no
+# probe while a reply is pending. Until a probe finds the plain command, each release is sent as text.
+TEXTS_OF_TASKS = {"install crowd": {"release"}, "compat crowd": {"release"}}
 
 # A quorum lock undoes, as text, each attempt that a server answers after the verdict. How often that happens
 # depends on the scheduler, so any of its operations may send this text, which does not count as bytes.

@@ -11,7 +11,15 @@ from tests.support import resp
 from tests.support.actors import APIS
 from tests.support.clients import Client, eventually
 
-from .byte_limits import LATE_UNDOS, LIMITS, PERIODIC_TEXTS, POLLS_PER_SECOND, TEXTS, UPKEEP_PER_SECOND
+from .byte_limits import (
+    LATE_UNDOS,
+    LIMITS,
+    PERIODIC_TEXTS,
+    POLLS_PER_SECOND,
+    TEXTS,
+    TEXTS_OF_TASKS,
+    UPKEEP_PER_SECOND,
+)
 from .byte_meter import LOADS, ByteMeter, digest_of
 from .byte_operations import OPERATIONS, QUORUM_LOCKS
 from .byte_traffic import measuring
@@ -39,9 +47,11 @@ def allowed_texts(subject, name):
     }
 
 
-def faults_of(subject, name, traffic):
+def faults_of(subject, name, api, traffic):
     operation = OPERATIONS[subject][name]
     allowed = allowed_texts(subject, name)
+    if api == "tasks":
+        allowed |= TEXTS_OF_TASKS.get(f"{subject} {name}", set())
     undos = {LATE_UNDOS[subject]} if subject in LATE_UNDOS else set()
     uncounted = undos | PERIODIC_TEXTS
     # The renewal's clock jump makes a server that answers after the quorum look silent.
@@ -71,7 +81,7 @@ def test_operations_send_limited_bytes_and_only_listed_texts(valkeys, subject, a
         faults = [
             f"{name}: {fault}"
             for name in OPERATIONS[subject]
-            for fault in faults_of(subject, name, measure(name))
+            for fault in faults_of(subject, name, api, measure(name))
         ]
     assert not faults, "\n".join(faults)
 
