@@ -15,7 +15,7 @@ FULL_PLAN = Plan(passes=30, seconds=0.25)
 QUICK_PLAN = Plan(passes=12, seconds=0.09)
 PINNING_MODES = ("best", "apart", "together", "free")
 ASYNCIO_GROUPS = ("cycles", "tasks", "stock")
-COMMANDS_WITH_OWN_OPTIONS = ("stock", "handoff", "switch", "renew", "instructions", "features")
+COMMANDS_WITH_OWN_OPTIONS = ("stock", "handoff", "switch", "renew", "instructions", "features", "standstill")
 OVERVIEW_OPTIONS = {"tables", "quick", "nodes", "engine"}
 """Without a command, these options run the overview; any other option selects the detailed tables."""
 COMMANDS_HELP = """\
@@ -35,6 +35,7 @@ commands with their own options:
   python -m bench stock --help         throughput of one contended lock
   python -m bench handoff --help       hand-off latency from holder to waiter
   python -m bench renew --help         the cost of lease renewal
+  python -m bench standstill --help    how long a hot lock stands still when a replica fails
   python -m bench instructions --help  CPU instructions per call, counted by valgrind
 """
 

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import multiprocessing
-import socket
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
 from operator import methodcaller
-from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 from bench.harness.interrupts import sigint_blocked
 from bench.harness.patching import INSTALLED
+from bench.harness.web_server import post, start_gunicorn
 from bench.workers.shop import LUA, Sale, Shop
 
 __all__ = ["REPLY_TIMEOUT", "Sell", "gunicorn", "processes", "start", "start_for_rows"]
@@ -87,29 +82,10 @@ def processes(stack: ExitStack, shop: Shop, count: int) -> Sell:
 
 def gunicorn(stack: ExitStack, shop: Shop, count: int) -> Sell:
     """Run gunicorn sync workers until ``stack`` closes. Two HTTP clients per worker keep them busy."""
-    with socket.create_server(("127.0.0.1", 0)) as listener, sigint_blocked():
-        address, fd = listener.getsockname(), listener.fileno()
-        options = f"--bind=fd://{fd}", f"--workers={count}", "--preload", "--log-level=error"
-        argv = [
-            sys.executable,
-            "-m",
-            "gunicorn",
-            *options,
-            "--no-control-socket",
-            f"{Shop.__module__}:{shop!r}",
-        ]
-        server = subprocess.Popen(argv, pass_fds=[fd], cwd=Path(__file__).parents[2])
-        stack.callback(server.wait)
-        stack.callback(server.terminate)
+    address = start_gunicorn(stack, shop, count)
 
     async def buy(row: str) -> Sale:
-        reader, writer = await asyncio.open_connection(*address)
-        with closing(writer):
-            writer.write(f"POST /?{quote(row)} HTTP/1.0\r\nContent-Length: 0\r\n\r\n".encode())
-            head, _, body = (await reader.read()).partition(b"\r\n\r\n")
-        if head.split()[1:2] != [b"200"]:
-            raise RuntimeError(f"unexpected response from gunicorn: {head[:40]!r}")
-        return Sale(*json.loads(body))
+        return Sale(*await post(address, row))
 
     async def client(row: str, deadline: float) -> list[Sale]:
         sales = [await buy(row)]
