@@ -386,7 +386,7 @@ def test_undo_on_a_server_that_lost_the_slot_reconnects_only_once() -> None:
     """The undo is retried once, on the next connection, which may open late or slowly. Otherwise connections
     would be replaced repeatedly until the lease ends.
     """
-    node, second = NodeState(0, Node("127.0.0.1"), lambda: None, lambda _: None), 1_000_000_000
+    node, second = NodeState(0, Node("127.0.0.1"), lambda: None, lambda _: None, {}), 1_000_000_000
     begun = 1000 * second
     assert node.may_have_moved(begun, begun + second, begun + second)
     opened = begun + 3 * second

@@ -183,8 +183,8 @@ Requests to some of the nodes
 Replicas
 
 23. The yes of a `ReplicatedNode` waits for its replicas, by the rules of `redbolt._redis.protocol.replicas`.
-That wait
-    moves the deadline of rule 1. `test_yes_waits_until_the_replica_has_the_write`
+    That wait moves the deadline of rule 1. An engine also serves its watcher, as specified in
+    `redbolt._redis.engine.replica_watcher`. `test_yes_waits_until_the_replica_has_the_write`
 
 Restarted nodes
 

@@ -146,6 +146,7 @@ def _sweep(group: dict[tuple[Node, ...], Engine], max_connected: int) -> None:
                 old.append(engine.nodes)
             del engine
     if surplus:
+        wake_sleepers()  # their watchers end
         # A `SlotEngine` is evicted together with the per-server engine that it wraps (`inner`).
         for hook in _idle_hooks:
             hook(lambda engine: getattr(engine, "inner", engine) in surplus)

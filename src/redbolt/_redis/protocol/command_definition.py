@@ -62,6 +62,8 @@ class Decoder(IntEnum):
     TEXT = 4
     # A PTTL reply of -2 (no such key) means yes. -1 (never expires) or a TTL in ms means no.
     TTL = 5
+    # Any integer means yes.
+    INTEGER = 6
 
 
 @dataclass(slots=True, eq=False, repr=False)

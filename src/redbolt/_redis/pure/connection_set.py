@@ -45,6 +45,7 @@ class ConnectionSet:
         self.loop_connections: weakref.ref[LoopConnections] | None = None
         self.is_flush_scheduled = False  # a flush is scheduled for the end of this loop iteration
         self.used_ns = now
+        self.blocked_ns = 0  # equals `used_ns` if a blocking request of the watcher was the last to use it
         # A hint that this idle set may still await a reply or connect; see `is_unfinished`.
         self.unfinished = False
         self.conns: list[Connection | None] = [None] * nodes

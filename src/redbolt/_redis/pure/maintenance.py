@@ -29,7 +29,14 @@ from redbolt._redis.pure.connection import (
 )
 from redbolt._redis.pure.connection_set import ConnectionSet
 from redbolt._redis.pure.node_state import NodeState
-from redbolt._redis.pure.request import UNDO_TTL_NS, PendingUndo, PlaceholderRequest, Request, delete_request
+from redbolt._redis.pure.request import (
+    UNDO_TTL_NS,
+    PendingUndo,
+    PlaceholderRequest,
+    Request,
+    WatcherRequest,
+    delete_request,
+)
 from redbolt._redis.pure.resp import PREPARED
 from redbolt._redis.pure.socket_sharing import SocketSharing
 from redbolt._redis.pure.watchdog import WATCHDOG
@@ -507,6 +514,7 @@ class Maintenance:
             conn_set.tracking is None
             and conn_set.loop_connections is None
             and conn_set is not pool.scheduler.conn_set
+            and not isinstance(conn_set.owner, WatcherRequest)
             for conn_set in pool.conn_sets
         ):
             return None
@@ -571,7 +579,7 @@ def _has_unsent_undos(conn: Connection) -> bool:
 
 def _will_be_read(conn: Connection, now: int) -> bool:
     """Return whether the watchdog, a request or an unblocked event loop will read the connection's reply."""
-    if conn.conn_set.tracking is not None:
+    if conn.conn_set.tracking is not None or isinstance(conn.conn_set.owner, WatcherRequest):
         return False
     if conn.conn_set.loop_connections is None:
         return True

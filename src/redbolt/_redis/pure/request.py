@@ -51,6 +51,7 @@ __all__ = [
     "Subscription",
     "TtlQuery",
     "VariantProbe",
+    "WatcherRequest",
     "check_arguments",
     "check_names",
     "delete_request",
@@ -317,6 +318,12 @@ class PipelinedReplies(Request):
         pipelined.missing_replies[index] -= 1
         if result is not None and not pipelined.missing_replies[index]:
             request.count_vote(index, result)
+
+
+class WatcherRequest(Request):
+    """A request of the watcher of the replicas; see `redbolt._redis.engine.replica_watcher.Query`."""
+
+    blocks = False
 
 
 class IgnoredCommand(Request):

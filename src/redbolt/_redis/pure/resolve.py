@@ -89,6 +89,11 @@ class Resolver:
         """Return a host name's cached addresses."""
         return (self._cached or self._fallback) if self._discovery is None else None
 
+    @property
+    def address_version(self) -> int:
+        """How often the server's address has changed."""
+        return self._address_version
+
     def has_moved_since(self, lookup: Lookup) -> bool:
         """Return whether the server's address has changed since this lookup."""
         return lookup.address_version != self._address_version

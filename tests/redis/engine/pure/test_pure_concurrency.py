@@ -103,7 +103,7 @@ def test_only_one_of_two_racing_threads_may_reconnect(
     """Simulate a thread switch inside `try_claim_connect` by calling that method again from a
     patched helper.
     """
-    state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None)
+    state = node_state.NodeState(0, Node.from_url("redis://127.0.0.1:1"), lambda: None, lambda _: None, {})
     now = 10**15
     state.note_disconnect("the connection was reset", now, True)
     after_backoff, allowed = node_state._backoff_end_ns, []
