@@ -123,14 +123,15 @@ def test_resume_emits_observer_events(api, valkey, token):
     assert [event.what for event in events] == ["acquired", "released", "refused"]
 
 
-def test_lost_resume_reply_leaves_no_holder(api, valkey, proxy, token):
+def test_token_is_valid_again_after_a_lost_resume_reply(api, valkey, proxy, token):
     proxy.drop_reply(then="reset")
     with pytest.raises(NodesUnavailable, match="cannot resume"):
         resume(api.Lock(proxy.url, NAME), token, pytest.fail)
 
-    with pytest.raises(LockNotOwned):
-        resume(api.Lock(valkey.url, NAME), token, pytest.fail)
-    eventually(lambda: not raw(valkey, "EXISTS", NAME))
+    eventually(lambda: raw(valkey, "GET", NAME) == token.encode())
+    assert raw(valkey, "PTTL", NAME) > 0
+    assert resume(api.Lock(valkey.url, NAME), token, lambda lock: lock.held)
+    assert not raw(valkey, "EXISTS", NAME)
 
 
 def test_token_stays_valid_if_the_server_rejects_the_resume(api, valkey, token):

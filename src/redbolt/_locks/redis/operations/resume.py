@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import Final, NoReturn
 
+from redbolt._base.clock import now_ns
 from redbolt._locks.redis.lease.lease import Lease
 from redbolt._locks.redis.operations.late_grants import hold_if_valid
 from redbolt._locks.redis.operations.leases import label_of
@@ -15,13 +16,16 @@ from redbolt._locks.redis.operations.restore_throttle import can_await_all
 from redbolt._locks.redis.operations.write_order import Writer, run_in_order
 from redbolt._locks.redis.profile.options import AcquireOptions
 from redbolt._redis.engine import Votes
-from redbolt._redis.engine.drivers import Attempt, Operation, Sender
-from redbolt._redis.engine.outcomes import unavailable_error
+from redbolt._redis.engine.drivers import Attempt, Operation, Sender, Sleep
+from redbolt._redis.engine.outcomes import met_failover, unavailable_error
 from redbolt._redis.protocol.commands import RESUME
-from redbolt._redis.protocol.quorum import FAULT, OPEN, REFUSED
+from redbolt._redis.protocol.quorum import FAULT, GRANTED, OPEN, REFUSED
+from redbolt._redis.protocol.timeouts import EncodedTimeout, max_timeout_ns
 from redbolt.errors import LockError, quoted
 
 __all__ = ["ResumeOptions", "exchange_token", "raise_not_resumed"]
+
+_UNDO_POLL_NS: Final = 2_000_000
 
 
 class ResumeOptions(AcquireOptions):
@@ -42,15 +46,12 @@ def exchange_token(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) 
 def _exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes, writer: Writer) -> Operation[bool]:
     yield from writer.wait(engine)  # the previous holder may be extending its lease in this process
     spec = lock._lock_spec
-    label = lease._label or label_of(lock, lease._caller)
-    new_token = lock._lock_steps.new_token(label) if label else None
-    votes = spec.votes(engine)
-    votes.awaits_all = can_await_all(spec, spec.lease_ms * 1_000_000)
-    lease._begin_attempt(votes)
-    if not (yield Attempt(votes, (spec.key, new_token, spec._replace(command=RESUME), (token,)))):
-        lease._pop_votes()
-        if votes.verdict == REFUSED:
-            return False
+    votes = yield from _attempt(lock, engine, lease, token)
+    if met_failover(votes) and (yield from _wait_for_undo(engine, votes.token, spec.node_timeout_ns)):
+        votes = yield from _attempt(lock, engine, lease, token)
+    if votes.verdict == REFUSED:
+        return False
+    if votes.verdict != GRANTED:
         raise unavailable_error(engine, votes, spec, "cannot resume")
 
     hold_if_valid(lock, lease, votes)
@@ -58,6 +59,28 @@ def _exchange(lock: RedisLock, engine: Sender, lease: Lease, token: bytes, write
         spec.undo(engine, token, missed)
     if lease.held:
         yield from restore_lease(lock, engine, lease, votes, spec.lease_ms)
+    return True
+
+
+def _attempt(lock: RedisLock, engine: Sender, lease: Lease, token: bytes) -> Operation[Votes]:
+    spec = lock._lock_spec
+    label = lease._label or label_of(lock, lease._caller)
+    new_token = lock._lock_steps.new_token(label) if label else None
+    votes = spec.votes(engine)
+    votes.awaits_all = can_await_all(spec, spec.lease_ms * 1_000_000)
+    lease._begin_attempt(votes)
+    if not (yield Attempt(votes, (spec.key, new_token, spec._replace(command=RESUME), (token,)))):
+        lease._pop_votes()
+    return votes
+
+
+def _wait_for_undo(engine: Sender, token: bytes, node_timeout_ns: EncodedTimeout) -> Operation[bool]:
+    """Wait until the new primary has the old token back. Return False if that takes too long."""
+    deadline_ns = now_ns() + max_timeout_ns(node_timeout_ns)
+    while engine.pending(token):
+        if now_ns() >= deadline_ns:
+            return False
+        yield Sleep(now_ns() + _UNDO_POLL_NS)
     return True
 
 
