@@ -23,6 +23,7 @@ from tests.system.failovers.cluster import Cluster
 from tests.system.failovers.crowds import Crowd
 from tests.system.failovers.limits import Hang, Limits, reply_timeout
 from tests.system.failovers.losses.plans import LossPlan
+from tests.system.failovers.operations.plans import OperationPlan
 from tests.system.failovers.plans import Plan
 from tests.system.failovers.sentinels import SentinelGroup
 from tests.system.failovers.servers import STEP_TIMEOUT, ask
@@ -40,14 +41,16 @@ class Outcome:
         judged: the number of calls that the guarantee covered.
         excused: the violations that a documented limit excuses.
         gaps: why the run has not tested all of its plan.
+        measurements: what the run reports without judging it.
         log: the steps of the run, and the workers' log.
     """
 
-    plan: Plan | LossPlan
+    plan: Plan | LossPlan | OperationPlan
     judged: int = 0
     excused: list[str] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
+    measurements: list[str] = field(default_factory=list)
     log: str = ""
 
     @property
@@ -59,13 +62,18 @@ class Outcome:
 
 def play(plan: Plan, release: str | None = None) -> Outcome:
     """Run a plan, with the workers on an earlier release if one is given."""
-    if release and not any(old_release.source(release).rglob("*.so")):  # git has no compiled engine
+    if not has_native_engine(release):
         workers, new = (
             tuple(worker._replace(engine="pure") for worker in group)
             for group in (plan.workers, plan.newcomers)
         )
         plan = plan._replace(workers=workers, newcomers=new)
     return until_conclusive(lambda folder: Run(plan, folder, release).play())
+
+
+def has_native_engine(release: str | None) -> bool:
+    """Whether the current code, or this release, is compiled. One from git is not."""
+    return not release or any(old_release.source(release).rglob("*.so"))
 
 
 def until_conclusive(run: Callable[[Path], Outcome]) -> Outcome:

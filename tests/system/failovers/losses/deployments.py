@@ -35,13 +35,25 @@ class Deployment(ABC):
         links = [state.get(f"slave{index}", {}).get("state") for index in range(len(self.replicas))]
         return set(links) == {"online"} and all(has_caught_up(each, self.primary) for each in self.replicas)
 
+    def confirmed_offset(self, replica: LocalNode) -> int:
+        """How much of the primary's writes a replica has confirmed."""
+        links = [each for each in ask(self.primary, "INFO", "replication").values() if isinstance(each, dict)]
+        return next((link["offset"] for link in links if link.get("port") == replica.port), 0)
+
     def is_replaced(self) -> bool:
         return self.named_ports() == {self.successor.port}
 
     def cut_off_successor(self) -> None:
-        """Break its replication link for good. It stays eligible for a failover."""
+        """Break its replication link until `reconnect_successor`. It stays eligible for a failover."""
         ask(self.successor, "CONFIG", "SET", "masteruser", "nobody", "masterauth", "none")
         ask(self.successor, "CLIENT", "KILL", "TYPE", "master")
+
+    def reconnect_successor(self) -> None:
+        ask(self.successor, "CONFIG", "SET", "masteruser", "", "masterauth", "")
+
+    @abstractmethod
+    def start_again(self, replica: LocalNode) -> None:
+        """Start a killed replica, with the settings that it had."""
 
     @abstractmethod
     def named_ports(self) -> set[int]:
@@ -57,6 +69,18 @@ class Sentinels(Deployment):
         self._group = stack.enter_context(group)
         self.url = group.url
         self.primary, *self.replicas = group.servers
+        self._prefer_successor()
+
+    def is_replicating(self) -> bool:
+        """Also whether each sentinel reaches all replicas. Otherwise it could pass over the successor."""
+        query = "SENTINEL", "REPLICAS", self._group.name
+        listed = [fields for sentinel in self._group.sentinels for fields in ask(sentinel, *query)]
+        flags = {fields[fields.index(b"flags") + 1] for fields in listed}
+        return super().is_replicating() and flags == {b"slave"}
+
+    def start_again(self, replica: LocalNode) -> None:
+        replica.start()
+        ask(replica, "REPLICAOF", self.primary.host, self.primary.port)
         self._prefer_successor()
 
     def named_ports(self) -> set[int]:
@@ -91,17 +115,18 @@ class Sentinels(Deployment):
 class Cluster(Deployment):
     def __init__(self, plan: LossPlan, stack: ExitStack) -> None:
         options = ["--repl-ping-replica-period", "1", "--cluster-replica-validity-factor", "0"]
+        options += ["--appendonly", "no"]
         cluster = LocalCluster(
             replicas=plan.replicas, node_timeout=DOWN_AFTER, server=plan.server, config=options
         )
+        cluster._aof = True  # a node needs its files to rejoin
         nodes = list(stack.enter_context(cluster))
         self.url = cluster.url
         self._slot = ask(nodes[0], "CLUSTER", "KEYSLOT", PREFIX)
         shard = [node.port for node in nodes].index(self._owner(nodes[0]))
         self.primary, *self.replicas = nodes[shard :: cluster.primaries]
         self._others = [node for node in nodes if node is not self.primary]
-        for replica in self.replicas[1:]:
-            ask(replica, "CONFIG", "SET", "cluster-replica-no-failover", "yes")
+        self._prefer_successor()
 
     def is_replicating(self) -> bool:
         """Also whether each node knows the successor as a replica. Otherwise it would refuse its vote."""
@@ -110,11 +135,19 @@ class Cluster(Deployment):
             for lines in (ask(node, "CLUSTER", "NODES").splitlines() for node in self._others)
         )
 
+    def start_again(self, replica: LocalNode) -> None:
+        replica.start(empty=False)
+        self._prefer_successor()
+
     def named_ports(self) -> set[int]:
         return set(map(self._owner, self._others))
 
     def request_failover(self, kind: str) -> None:
         ask(self.successor, "CLUSTER", "FAILOVER", *["TAKEOVER"] * (kind == "takeover"))
+
+    def _prefer_successor(self) -> None:
+        for replica in self.replicas[1:]:
+            ask(replica, "CONFIG", "SET", "cluster-replica-no-failover", "yes")
 
     def _owner(self, node: LocalNode) -> int:
         slots = ask(node, "CLUSTER", "SLOTS")

@@ -20,7 +20,10 @@ SITUATIONS = [
 SEEDS = range(1, len(SITUATIONS) + 1)
 CONTROL_SEEDS = 2, 9  # a planned failover behind sentinels, and a crash in a cluster
 
-WORKERS = list(product(("native", "pure"), ("threads", "tasks")))
+ENGINES = "native", "pure"
+APIS = "threads", "tasks"
+WORKERS = list(product(ENGINES, APIS))
+PAUSES = 0.02, 0.04, 0.06
 
 
 class LossPlan(NamedTuple):
@@ -48,7 +51,11 @@ class LossPlan(NamedTuple):
     is_control: bool
 
     def __str__(self) -> str:
-        return " ".join(f"{name}={value}" for name, value in self._asdict().items() if value)
+        return describe(self)
+
+
+def describe(plan: NamedTuple) -> str:
+    return " ".join(f"{name}={value}" for name, value in plan._asdict().items() if value)
 
 
 def draw(seed: int, is_control: bool = False) -> LossPlan:
@@ -63,6 +70,6 @@ def draw(seed: int, is_control: bool = False) -> LossPlan:
         server="redis" if is_redis else "valkey",
         lead=round(rng.uniform(0, 1), 2),
         lag=round(rng.uniform(0.3, 0.8), 2) if failover in ("crash", "takeover") else 0,
-        pause=rng.choice((0.02, 0.04, 0.06)),
+        pause=rng.choice(PAUSES),
         is_control=is_control,
     )

@@ -2,37 +2,36 @@
 
 from __future__ import annotations
 
-import json
-import os
-import signal
-import subprocess
-import sys
 import time
 from collections import defaultdict
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import redis
 
 from redbolt._redis.protocol.replicas import STALL_NS
+from redbolt.local import LocalNode
 from tests.support.clients import eventually
 from tests.support.timing_checks import TimingFailure
 from tests.system.failovers.losses import journal, witness
 from tests.system.failovers.losses.deployments import Cluster, Sentinels
 from tests.system.failovers.losses.journal import CONTENDED, UNCONTENDED, Journal
 from tests.system.failovers.losses.plans import WORKERS, LossPlan
-from tests.system.failovers.runs import Outcome, until_conclusive
+from tests.system.failovers.losses.processes import WorkerGroup
+from tests.system.failovers.runs import Outcome, has_native_engine, until_conclusive
 from tests.system.failovers.servers import STEP_TIMEOUT, ask
-from tests.system.recovery.process import ENVIRONMENT, ROOT
 
 
-def play(plan: LossPlan) -> Outcome:
-    return until_conclusive(lambda folder: Run(plan, folder).play())
+def play(plan: LossPlan, release: str | None = None) -> Outcome:
+    return until_conclusive(lambda folder: Run(plan, folder, release).play())
 
 
 class Run:
-    def __init__(self, plan: LossPlan, folder: Path) -> None:
-        self._plan, self._folder = plan, folder
+    def __init__(self, plan: LossPlan, folder: Path, release: str | None) -> None:
+        self._plan, self._folder, self._release = plan, folder, release
+        self._groups: list[WorkerGroup] = []
         self._outcome = Outcome(plan)
         self._origin = time.monotonic()
         self._log = folder / "log"
@@ -40,54 +39,56 @@ class Run:
 
     def play(self) -> Outcome:
         self._log.touch()
-        try:
-            with ExitStack() as stack:
-                self._start(stack)
-                self._fail_over()
-                self._await_calls(time.monotonic_ns(), "after")
-                self._stop_workers()
-                self._judge()
-        except (TimingFailure, TimeoutError, redis.RedisError) as error:
-            self._outcome.gaps.append(str(error))
+        with self._noting_gaps(), ExitStack() as stack:
+            self._start(stack)
+            self._judge(self._run_workers())
         self._outcome.log = self._log.read_text(errors="replace")
         return self._outcome
 
+    @contextmanager
+    def _noting_gaps(self) -> Iterator[None]:
+        try:
+            yield
+        except (TimingFailure, TimeoutError, redis.RedisError) as error:
+            self._outcome.gaps.append(str(error))
+
+    def _run_workers(self) -> LocalNode:
+        """Return the server that must have their writes.
+
+        A loss can keep later calls from succeeding. So such a run is judged too, or it would be repeated.
+        """
+        for group in self._groups:
+            group.send(self._setup())
+        with self._noting_gaps():
+            self._await_calls(0, "before")  # each worker has now counted the replicas
+            self._prepare_failover()
+        if self._outcome.gaps:
+            return self._deployment.primary
+
+        self._fail_over()
+        with self._noting_gaps():
+            self._await_recovery()
+        return self._deployment.successor
+
     def _start(self, stack: ExitStack) -> None:
-        self._start_parent(stack)  # it imports redbolt while the servers start
+        self._start_parents(stack)  # they import redbolt while the servers start
         kind = Cluster if self._plan.deployment == "cluster" else Sentinels
         self._deployment = deployment = kind(self._plan, stack)
         ask(deployment.primary, "SET", journal.STOCK + journal.ARTICLE, journal.UNITS)
         ask(deployment.primary, "SET", witness.FENCE_COUNTER, witness.FIRST_FENCE)
         eventually(deployment.is_replicating, STEP_TIMEOUT, "the replicas are online")
-        self._start_workers()
-        self._await_calls(0, "before")  # each worker has now counted the replicas
-        time.sleep(self._plan.lead)
 
-    def _start_parent(self, stack: ExitStack) -> None:
-        environment = {**os.environ, **ENVIRONMENT}
-        environment.pop("REDBOLT_ENGINE", None)
-        with self._log.open("ab") as log:
-            self._parent = subprocess.Popen(
-                [sys.executable, "-m", "tests.system.failovers.losses.worker"],
-                cwd=ROOT,
-                env=environment,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-            )
-        stack.enter_context(self._parent)
-        stack.callback(self._kill_workers)
+    def _start_parents(self, stack: ExitStack) -> None:
+        module = "tests.system.failovers.losses.worker"
+        self._groups.append(WorkerGroup(module, self._release, self._log, stack))
 
-    def _kill_workers(self) -> None:
-        if self._parent.returncode is None:  # it is not reaped yet, so the group is still ours
-            with suppress(ProcessLookupError):
-                os.killpg(self._parent.pid, signal.SIGKILL)
-
-    def _start_workers(self) -> None:
-        setup = {
+    def _setup(self) -> dict[str, Any]:
+        options: dict[str, Any] = {"replicas": 0} if self._plan.is_control else {}
+        if not has_native_engine(self._release):
+            options["engine"] = "pure"
+        return {
             "url": self._deployment.url,
-            "options": {"replicas": 0} if self._plan.is_control else {},
+            "options": options,
             # A control run loses sales on purpose, and its stock must go on selling.
             "stock_options": {"fail_on_data_loss": False} if self._plan.is_control else {},
             "pause": self._plan.pause,
@@ -95,8 +96,9 @@ class Run:
             "journal": str(self._folder / "journal"),
             "origin": self._origin,
         }
-        self._parent.stdin.write(json.dumps(setup).encode() + b"\n")
-        self._parent.stdin.flush()
+
+    def _prepare_failover(self) -> None:
+        time.sleep(self._plan.lead)
 
     def _fail_over(self) -> None:
         deployment, kind = self._deployment, self._plan.failover
@@ -105,15 +107,9 @@ class Run:
         self._note(f"failover '{kind}' from {deployment.primary.port} to {deployment.successor.port}")
         began = time.monotonic_ns()
         if self._plan.lag:
-            deployment.cut_off_successor()
+            self._hold_back()
             time.sleep(self._plan.lag)
-
-        if kind == "crash":
-            deployment.primary.kill()
-        elif kind == "hang":
-            deployment.primary.pause()
-        else:
-            deployment.request_failover(kind)
+        self._replace_primary()
         # A replica that the workers have stopped waiting for is a documented limit.
         if self._plan.lag and time.monotonic_ns() - began >= STALL_NS:
             raise TimingFailure("the machine has stalled while the successor was cut off")
@@ -123,10 +119,28 @@ class Run:
         if kind == "hang":
             deployment.primary.resume()
 
+    def _hold_back(self) -> None:
+        self._deployment.cut_off_successor()
+
+    def _replace_primary(self) -> None:
+        if self._plan.failover == "crash":
+            self._deployment.primary.kill()
+        elif self._plan.failover == "hang":
+            self._deployment.primary.pause()
+        else:
+            self._deployment.request_failover(self._plan.failover)
+
+    def _await_recovery(self) -> None:
+        self._await_calls(time.monotonic_ns(), "after")
+
     def _await_calls(self, since: int, phase: str) -> None:
         """Wait for a later call of each kind: from each worker, or from any if they contend."""
         wanted = {(kind, "/".join(worker)) for kind in UNCONTENDED for worker in WORKERS}
         wanted |= {(kind, "any") for kind in CONTENDED}
+        self._await_entries(wanted, since, f"each kind of call succeeds {phase} the failover")
+
+    def _await_entries(self, wanted: set[tuple[str, str]], since: int, what: str) -> None:
+        """Wait for a later entry for each pair of a kind and a worker, which may be "any"."""
 
         def has_all() -> bool:
             for entry in self._journal.read():
@@ -136,21 +150,21 @@ class Run:
             assert not wanted, f"no call has succeeded of {sorted(wanted)}"
             return True
 
-        eventually(has_all, STEP_TIMEOUT, f"each kind of call succeeds {phase} the failover")
+        eventually(has_all, STEP_TIMEOUT, what)
 
     def _stop_workers(self) -> None:
-        self._parent.stdin.close()
-        eventually(lambda: self._parent.poll() is not None, STEP_TIMEOUT, "the workers end")
-        if self._parent.returncode:
+        exit_codes = [group.stop() for group in self._groups]
+        if any(exit_codes):
             self._outcome.violations.append("a worker has crashed")
 
-    def _judge(self) -> None:
+    def _judge(self, server: LocalNode) -> None:
+        self._stop_workers()
         outcome, entries = self._outcome, self._journal.read()
-        if not self._deployment.is_replaced():
-            raise TimingFailure("another failover came after that of the plan")
+        if self._deployment.named_ports() != {server.port}:
+            raise TimingFailure("there was a failover that is not in the plan")
         found = defaultdict(list)
         with redis.Redis.from_url(
-            self._deployment.successor.unix_url, decode_responses=True, encoding_errors="replace"
+            server.unix_url, decode_responses=True, encoding_errors="replace"
         ) as primary:
             for kind, loss in witness.losses(entries, primary):
                 found[kind].append(loss)

@@ -16,9 +16,10 @@ import random
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 import redbolt.asyncio
@@ -30,6 +31,7 @@ from tests.system.recovery.calls import entered, maybe_await, run_sync
 LEASE = 3  # seconds; a failover may lose a release, and the others then wait this long
 RENEWED_LEASE = 1  # seconds; shorter than the time for which a replaced primary accepts renewals
 WAIT = 4
+FORK = multiprocessing.get_context("fork")
 
 
 class Worker:
@@ -67,15 +69,19 @@ class Worker:
     async def _repeat(self, number: int, call: Callable[..., Any]) -> None:
         rng = random.Random(f"{self.seed} {self.name} {number}")
         for count in itertools.takewhile(lambda _: not self.has_ended.is_set(), itertools.count()):
-            name = f"{TAG}:{self.name}:{number}:{count}"
-            try:
-                await call(name, partial(self._report, name, time.monotonic_ns()))
-            except redbolt.LockError as error:  # it promises nothing
-                self._log_first(call.__name__, error)
-            except Exception:
-                logging.exception("%s has crashed", call.__name__)
-                raise
+            await self.attempt(call, f"{number}:{count}")
             await self._sleep(rng.uniform(0, 2 * self.pause))
+
+    async def attempt(self, call: Callable[..., Any], label: str) -> None:
+        """Make one call. No other call of a worker with this name may have the same ``label``."""
+        name = f"{TAG}:{self.name}:{label}"
+        try:
+            await call(name, partial(self._report, name, time.monotonic_ns()))
+        except redbolt.LockError as error:  # it promises nothing
+            self._log_first(call.__name__, error)
+        except Exception:
+            logging.exception("%s has crashed", call.__name__)
+            raise
 
     def _report(self, name: str, began: int, kind: str, result: Any = None) -> None:
         entry = Entry(kind, self.name, name, began, time.monotonic_ns(), result)
@@ -180,27 +186,34 @@ class Worker:
         await maybe_await(lock.release())
 
 
-def work(engine: str, api: str, setup: dict[str, Any]) -> None:
-    worker = Worker(engine, api, setup)
-
+def start_logging(name: str, setup: dict[str, Any]) -> None:
     def add_time(record: logging.LogRecord) -> bool:
         record.seconds = time.monotonic() - setup["origin"]
         return True
 
-    logging.basicConfig(format=f"%(seconds)6.2f {worker.name}: %(message)s", level=logging.INFO)
+    logging.basicConfig(format=f"%(seconds)6.2f {name}: %(message)s", level=logging.INFO, force=True)
     logging.root.handlers[0].addFilter(add_time)
+
+
+def exit_code(workers: Sequence[BaseProcess]) -> int:
+    """Wait for these processes, and return 1 if one of them has failed."""
+    for worker in workers:
+        worker.join()
+    return int(any(worker.exitcode for worker in workers))
+
+
+def work(engine: str, api: str, setup: dict[str, Any]) -> None:
+    worker = Worker(engine, api, setup)
+    start_logging(worker.name, setup)
     worker.run()
 
 
 def main() -> int:
     setup = json.loads(sys.stdin.readline())
-    fork = multiprocessing.get_context("fork")
-    workers = [fork.Process(target=work, args=(engine, api, setup)) for engine, api in WORKERS]
+    workers = [FORK.Process(target=work, args=(engine, api, setup)) for engine, api in WORKERS]
     for worker in workers:
         worker.start()
-    for worker in workers:
-        worker.join()
-    return int(any(worker.exitcode for worker in workers))
+    return exit_code(workers)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,1 @@
+"""Generated operations on replicas, each followed by a failover that must lose no reported write."""
