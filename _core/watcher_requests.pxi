@@ -14,8 +14,10 @@ cdef extern from "Python.h":
 
 cdef enum:
     CALLER = 0      # the values of `ConnectionSet.last_user`
-    SHORT_QUERY = 1
-    BLOCKING_QUERY = 2
+    BORROWER = 1    # the watcher, after a caller
+    WATCHER = 2     # only the watcher has used the set
+
+cdef int64_t BORROWED_TIMEOUT_NS = _replica_watcher.BORROWED_TIMEOUT_NS
 
 
 cdef void start_watcher_during(Request* r) noexcept nogil:
@@ -33,19 +35,22 @@ cdef void start_watcher_during(Request* r) noexcept nogil:
 
 cdef inline bint is_query_wanted(const Request* r) noexcept nogil:
     cdef NodeState* node = r.engine.node[0]
-    if r.conn_set.last_user == BLOCKING_QUERY and rb_load64(&node.full_since_ns):
+    if r.query_blocks and rb_load64(&node.full_since_ns):
         return False
-    return rb_load64(&node.watcher) == r.watcher
+    return rb_load64(&node.watcher) == r.watcher and rb_load(&node.address_version) == r.query_version
 
 
-cdef void run_query(Request* r, int kind) noexcept nogil:
+cdef void run_query(Request* r) noexcept nogil:
     """Like `run_request`, but do not count as a use, and do not take a timeout for an unresponsive node."""
     cdef EngineState* e = r.engine
-    cdef ConnectionSet* cs = NULL if e.node[0].unresponsive else check_out_for_watcher(r, kind)
+    cdef ConnectionSet* cs = NULL if e.node[0].unresponsive else check_out_for_watcher(r)
     r.generation = rb_load(&rb_generation)
     r.verdict = UNDECIDED
     if cs == NULL:
         return
+    if cs.last_user == BORROWER:
+        r.node_timeout_ns = BORROWED_TIMEOUT_NS
+    r.query_version = rb_load(&e.node[0].address_version)
     conn_set_catch_up(e, cs)
     cs.running = r
     if is_query_wanted(r):
@@ -59,23 +64,27 @@ cdef void run_query(Request* r, int kind) noexcept nogil:
     check_in_for_watcher(r)
 
 
-cdef ConnectionSet* check_out_for_watcher(Request* r, int kind) noexcept nogil:
+cdef ConnectionSet* check_out_for_watcher(Request* r) noexcept nogil:
     """Like `check_out`. A request that blocks gets no set of a caller."""
     cdef EngineState* e = r.engine
     cdef ConnectionSet** link = &e.idle
     cdef ConnectionSet* cs
     pthread_mutex_lock(&e.mutex)
-    while link[0] != NULL and kind == BLOCKING_QUERY and link[0].last_user != BLOCKING_QUERY:
+    while link[0] != NULL and link[0].last_user != WATCHER:
         link = &link[0].next_idle
+    if link[0] == NULL and not r.query_blocks:
+        link = &e.idle
     cs = link[0]
     if cs != NULL:
         link[0] = cs.next_idle
-    else:
-        cs = add_conn_set(e)
-    if cs != NULL:
         if cs.last_user == CALLER:
             e.idle_ns = max(e.idle_ns, cs.used_ns)
-        cs.last_user = kind
+            cs.last_user = BORROWER
+    else:
+        cs = add_conn_set(e)
+        if cs != NULL:
+            cs.last_user = WATCHER
+    if cs != NULL:
         cs.next_idle = NULL
         request_begin(r, cs)
     pthread_mutex_unlock(&e.mutex)
@@ -86,6 +95,7 @@ cdef void check_in_for_watcher(Request* r) noexcept nogil:
     """Like `check_in`. If the request was given up, end its connection, whose silence must not count."""
     cdef EngineState* e = r.engine
     cdef ConnectionSet* cs = r.conn_set
+    cdef ConnectionSet** link = &e.idle
     cdef Connection* conn = &cs.conn[0]
     cs.used_ns = r.ended_ns
     pthread_mutex_lock(&conn.mutex)
@@ -102,8 +112,10 @@ cdef void check_in_for_watcher(Request* r) noexcept nogil:
     else:
         if conn.pending_count:  # another thread has just queued a write
             due = r.ended_ns
-        cs.next_idle = e.idle
-        e.idle = cs
+        while cs.last_user == WATCHER and link[0] != NULL:  # callers take it last
+            link = &link[0].next_idle
+        cs.next_idle = link[0]
+        link[0] = cs
     pthread_mutex_unlock(&e.mutex)
     if due != MAX_NS:
         watchdog_schedule(due)

@@ -45,7 +45,7 @@ class ConnectionSet:
         self.loop_connections: weakref.ref[LoopConnections] | None = None
         self.is_flush_scheduled = False  # a flush is scheduled for the end of this loop iteration
         self.used_ns = now
-        self.blocked_ns = 0  # equals `used_ns` if a blocking request of the watcher was the last to use it
+        self.watched_ns = 0  # equals `used_ns` as long as only the watcher of the replicas has used the set
         # A hint that this idle set may still await a reply or connect; see `is_unfinished`.
         self.unfinished = False
         self.conns: list[Connection | None] = [None] * nodes
@@ -58,6 +58,10 @@ class ConnectionSet:
         self.poll = greenlets.poll()
         self.by_fd: dict[int, Connection] = {}
         self.lock = real_rlock()  # held while sending; `Pool.unlock` releases it after an interrupt
+
+    def is_watchers(self) -> bool:
+        """Return whether only the watcher of the replicas has used the set."""
+        return self.used_ns == self.watched_ns
 
     def register(self, conn: Connection) -> None:
         """Make the poll wait for the events that the connection needs."""
