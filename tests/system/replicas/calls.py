@@ -14,6 +14,11 @@ def module_of(actors):
     return redbolt if actors.api == "threads" else redbolt.asyncio
 
 
+def use(lock):
+    assert lock.acquire(blocking=False)
+    lock.release()
+
+
 def as_callback(actors, function):
     """Return the function itself for threads, or as a coroutine function for tasks."""
 
@@ -39,6 +44,21 @@ def write_in_transaction(actors, lock, before_commit=lambda: None):
             write(tx)
 
     actors.do(in_thread if actors.api == "threads" else in_task)
+
+
+def resume(actors, url, name, token, body):
+    """Resume a lock by its token, and return the result of ``body``, which runs in the block."""
+    lock = module_of(actors).Lock(url, name, LEASE, node_timeout=20)
+
+    def in_thread():
+        with lock.resume(token):
+            return body()
+
+    async def in_task():
+        async with lock.resume(token):
+            return body()
+
+    return actors.do(in_thread if actors.api == "threads" else in_task)
 
 
 class SingleAttempt:

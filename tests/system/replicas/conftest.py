@@ -8,6 +8,7 @@ import redbolt
 from redbolt.local import LocalNodes
 from tests.support.actors import Actors
 from tests.support.replicas import SERVER_OPTIONS, Primary
+from tests.system.replicas.calls import LEASE
 
 
 @pytest.fixture(scope="module")
@@ -49,3 +50,9 @@ def new(primary, actors):
         return getattr(actors.classes, class_name)(url, *arguments, **{"node_timeout": 20, **options})
 
     return new
+
+
+@pytest.fixture
+def lock(new):
+    """A lock with a fixed lease on `primary`."""
+    return new("Lock", "name", LEASE)

@@ -2,10 +2,12 @@
 
 import asyncio
 import gc
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
+import redis
 
 import redbolt
 import redbolt.asyncio
@@ -14,7 +16,7 @@ from redbolt.local import LocalCluster
 from tests.support.client_limit import client_limit
 from tests.support.clients import eventually, raw
 from tests.support.replicas import replication_info
-from tests.system.replicas.calls import LEASE
+from tests.system.replicas.calls import LEASE, resume
 
 
 def test_rejected_attempts_are_undone_while_another_task_needs_a_wait(primary, replica, forced_engine):
@@ -90,6 +92,41 @@ def test_health_check_does_not_end_a_connection_that_repeats_its_wait(primary, r
     asyncio.run(main())
 
 
+def test_task_that_is_held_back_behind_a_wait_times_out_on_a_silent_connection(
+    primary, replica, forced_engine, clock
+):
+    is_silent = threading.Event()
+    may_answer = threading.Event()
+
+    def fall_silent():
+        if primary.is_stalled():
+            is_silent.set()
+            may_answer.wait(30)
+
+    def start(name):
+        lock = redbolt.asyncio.Lock(primary.url, name, LEASE, node_timeout=5)
+        return asyncio.create_task(lock.acquire(blocking=False))
+
+    async def main():
+        async with redbolt.asyncio.Lock(primary.url, "first", LEASE, node_timeout=20):
+            replica.hold()
+        primary.proxy.packets.clear()
+        primary.proxy.on_wait = fall_silent
+        try:
+            stalled = start("stalled")
+            assert await asyncio.to_thread(is_silent.wait, 10)
+            held_back = start("held back")
+            await asyncio.to_thread(eventually, lambda: (held_back.done() and stalled.done()) or clock(2))
+            for call in stalled, held_back:
+                with pytest.raises(redbolt.NodesUnavailable):
+                    await call
+        finally:
+            may_answer.set()
+            await redbolt.asyncio.close()
+
+    asyncio.run(main())
+
+
 @pytest.mark.slow
 @pytest.mark.timing
 def test_silent_connection_is_replaced_although_its_wait_is_unanswered(primary, replica, forced_engine):
@@ -134,4 +171,26 @@ def test_attempts_that_a_takeover_interrupts_are_undone_on_the_new_primary(actor
         eventually(lambda: raw(successor, "DBSIZE") == 8)
         raw(successor, "CLUSTER", "FAILOVER", "TAKEOVER")
         assert all(results)
+        redbolt.close()
+
+
+@pytest.mark.slow
+def test_resume_that_a_takeover_interrupts_is_repeated_on_the_new_primary(actors, background):
+    def stored_token():
+        with redis.Redis(successor.host, successor.port, single_connection_client=True) as client:
+            client.readonly()  # it is a replica at first
+            return client.get("{b}")
+
+    with LocalCluster(3, 2, node_timeout=30) as cluster:
+        old, successor, lagging = list(cluster)[::3]  # the shard of the hash tag
+        eventually(lambda: str(replication_info(old)).count("'online'") == 2, 20)
+        token = redbolt.Locker(cluster.url, node_timeout=20).acquire("{b}", LEASE)
+        eventually(stored_token)
+        lagging.pause()
+
+        resumed = background.submit(resume, actors, cluster.url, "{b}", token, stored_token)
+        eventually(lambda: stored_token() != token.encode())
+        raw(successor, "CLUSTER", "FAILOVER", "TAKEOVER")
+        assert resumed.result(30) not in (None, token.encode())
+        assert stored_token() is None
         redbolt.close()

@@ -1,24 +1,16 @@
 """Which replicas a write waits for, and how often they are counted."""
 
 import asyncio
+import socket
 
 import pytest
 
 import redbolt.asyncio
 from redbolt._base.clock import now_ns
 from tests.support.clients import eventually
-from tests.support.replicas import is_count
-from tests.system.replicas.calls import LEASE
-
-
-@pytest.fixture
-def lock(new):
-    return new("Lock", "name", LEASE)
-
-
-def use(lock):
-    assert lock.acquire(blocking=False)
-    lock.release()
+from tests.support.replicas import is_count, watcher_threads
+from tests.support.resp import command
+from tests.system.replicas.calls import LEASE, use
 
 
 def test_count_shares_the_packet_of_a_write_and_is_repeated_once_a_second(primary, lock, clock):
@@ -35,6 +27,14 @@ def test_count_shares_the_packet_of_a_write_and_is_repeated_once_a_second(primar
     assert is_count(count)
     assert write[0] == b"SET"
     lock.release()
+
+
+def test_lone_server_gets_no_watcher(primary, lock, clock):
+    for _ in range(3):
+        use(lock)
+        assert watcher_threads() == []
+        clock(1.1)
+    assert primary.proxy.watcher_commands == []
 
 
 def test_wait_shares_the_packet_of_the_write_and_only_the_wait_is_repeated(primary, replica, lock):
@@ -66,10 +66,9 @@ def test_count_does_not_fall_when_a_replica_leaves_since_it_may_be_promoted(prim
     use(lock)
     replica.promote()
     eventually(lambda: not replica.state())
-    clock(1.1)
+    primary.pass_time(clock, 1)
     with primary.on_stall(lambda: clock(2)):
         use(lock)
-    assert primary.proxy.counts >= 1
     with primary.expect_no_wait():
         use(lock)
 
@@ -101,39 +100,49 @@ def test_replicas_are_counted_without_the_permission_for_info(primary, replica, 
     assert primary.ask("ACL", "LOG") == []
 
 
-def test_counting_pauses_for_30_seconds_after_two_stalls(primary, replica, lock, clock):
-    def stall():
-        replica.hold()
+@pytest.mark.heavy
+def test_replica_is_awaited_again_after_each_of_two_restarts(primary, replica, lock, clock):
+    use(lock)
+    for _ in range(2):
+        replica.kill()
         with primary.on_stall(lambda: clock(2)):
             use(lock)
-        replica.resume()
-        eventually(lambda: replica.state()["lag"] <= 1)
 
-    stall()
-    clock(1.1)
-    stall()
-
-    clock(20)
-    with primary.expect_no_wait():
-        use(lock)
-    assert primary.proxy.counts == 0
-
-    clock(10)
-    with primary.expect_wait(replica):
-        use(lock)
-
-
-def test_stalls_that_are_30_seconds_apart_do_not_pause_counting(primary, replica, lock, clock):
-    for pause in 30, 1.1:
-        replica.hold()
-        with primary.on_stall(lambda: clock(2)):
+        replica.restart()
+        primary.pass_time(clock, 2)
+        with primary.expect_wait(replica):
             use(lock)
-        replica.resume()
-        eventually(lambda: replica.state()["lag"] <= 1)
-        clock(pause)
 
+
+@pytest.fixture
+def loading_replica(primary, replica):
+    """A second replica that has received its snapshot, and has yet to confirm anything."""
+    primary.ask("SET", "page", "x" * 1000)  # at a smaller offset, a healthy replica may look the same
+    with socket.create_connection((primary.server.host, primary.server.port)) as link:
+        link.sendall(command("REPLCONF", "capa", "eof"))
+        assert link.recv(5) == b"+OK\r\n"
+        link.sendall(command("PSYNC", "?", -1))
+        eventually(lambda: primary.ask("INFO", "replication").get("slave1", {}).get("state") == "online")
+        yield
+
+
+def test_running_process_does_not_wait_for_a_loading_replica(primary, replica, lock, clock, request):
+    use(lock)
+    request.getfixturevalue("loading_replica")
+    primary.pass_time(clock, 2)
     with primary.expect_wait(replica):
         use(lock)
+    assert set(primary.proxy.waits) == {1}
+
+
+def test_new_process_goes_on_without_a_loading_replica_and_without_a_stall(
+    primary, replica, loading_replica, lock
+):
+    use(lock)
+    with primary.expect_wait(replica):
+        use(lock)
+    assert set(primary.proxy.waits) == {1}
+    assert not lock._lock_engine.replica_status().dropped_ns
 
 
 def test_tasks_of_a_loop_share_their_waits(primary, replica, engine_kind):

@@ -284,15 +284,15 @@ def test_yes_waits_until_the_replica_has_the_write(
 def test_call_goes_on_after_a_replica_dies(primary, replica, new, clock, fault):
     survivor = primary.add_replica()
     stock = new("Stock")
+    started_ns = now_ns()  # the watcher may miss the replica before the call does
     stock.set({"apple": 10})
     getattr(replica, fault)()
     primary.speed_up(clock)
     primary.proxy.packets.clear()
 
-    started_ns = now_ns()
     stock.take(CART)
     assert now_ns() - started_ns >= 2e9
-    assert set(primary.proxy.waits) == {2}
+    assert primary.proxy.waits[0] == 2
     assert stock.available("apple") == 9
 
     if fault == "kill":  # a hung replica is counted again, until it has been silent for three seconds

@@ -1,14 +1,18 @@
 """Behind Sentinel: a failover during the wait for a replica, and sentinels that cannot be reached."""
 
+import asyncio
+import threading
 from contextlib import ExitStack
 from uuid import uuid4
 
 import pytest
 
 import redbolt
+import redbolt.asyncio
 from tests.support.clients import eventually, raw
+from tests.support.replicas import watchers_sleep
 from tests.support.scripted_sentinels import ScriptedSentinel
-from tests.system.replicas.calls import LOCK_KINDS, SingleAttempt
+from tests.system.replicas.calls import LEASE, LOCK_KINDS, SingleAttempt, resume, use
 
 
 class Sentinels(list):
@@ -123,6 +127,97 @@ def test_one_replica_is_assumed_if_the_count_is_refused(primary, replica, sentin
     primary.proxy.count_error = "NOPERM this user has no permissions to run the 'eval' command"
     with primary.expect_wait(replica):
         SingleAttempt(actors, "Lock", sentinels.url).warm_up()
+
+
+def test_primary_without_replicas_gets_no_further_wait_if_the_count_is_refused(
+    primary, sentinels, new, clock
+):
+    primary.proxy.count_error = "NOPERM this user has no permissions to run the 'eval' command"
+    lock = new("Lock", "name", LEASE, url=sentinels.url)
+    use(lock)
+    assert not lock._lock_engine.replica_status().dropped_ns
+
+    eventually(watchers_sleep)
+    clock(301)  # the script is tried again
+    with primary.expect_no_wait():
+        use(lock)
+
+
+def test_idle_worker_does_not_sell_on_the_outgoing_primary(primary, sentinels, new, clock):
+    """The replica joins and is promoted between two sales of the worker."""
+    stock = new("Stock", url=sentinels.url)
+    stock.set({"apple": 10})
+    sentinels.wait_for_listeners()
+    replica = primary.add_replica()
+    primary.pass_time(clock, 2)
+    replica.promote()
+    eventually(lambda: not replica.state())
+
+    with primary.on_stall(lambda: sentinels.promote(replica)):
+        stock.take({"apple": 1})
+    assert new("Stock", url=replica.server.url).available("apple") == 9
+
+
+def test_tasks_that_are_held_back_behind_a_wait_go_to_the_new_primary(
+    primary, replica, sentinels, forced_engine
+):
+    """A thread has reached the new primary first, so the engine's count is that of a lone server."""
+    is_stalled = threading.Event()
+    may_answer = threading.Event()
+    locks = [
+        redbolt.asyncio.Lock(sentinels.url, name, LEASE, node_timeout=20, thread_local=False)
+        for name in "abc"
+    ]
+
+    def delay_repeated_wait():
+        if primary.is_stalled():
+            is_stalled.set()
+            may_answer.wait(20)
+
+    def fail_over():
+        sentinels.promote(replica)
+        for each in sentinels:
+            each.wait_until_heard()
+        with redbolt.Lock(sentinels.url, "thread", node_timeout=20):
+            assert raw(replica.server, "EXISTS", "thread")
+
+    async def main():
+        async with redbolt.asyncio.Lock(sentinels.url, "first", node_timeout=20):
+            sentinels.wait_for_listeners()
+        replica.hold()
+        primary.proxy.packets.clear()
+        primary.proxy.on_wait = delay_repeated_wait
+        try:
+            calls = [asyncio.create_task(locks[0].acquire(blocking=False))]
+            assert await asyncio.to_thread(is_stalled.wait, 10)
+            calls += [asyncio.create_task(lock.acquire(blocking=False)) for lock in locks[1:]]
+            await asyncio.to_thread(fail_over)
+            may_answer.set()
+
+            assert all(await asyncio.gather(*calls))
+            assert raw(replica.server, "EXISTS", "a", "b", "c") == 3
+            await asyncio.gather(*(lock.release() for lock in locks))
+        finally:
+            may_answer.set()
+            await redbolt.asyncio.close()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("held", ["both", "up"], ids=["lacks_it", "has_it"])
+def test_resume_is_repeated_on_the_promoted_replica(primary, replica, sentinels, actors, held):
+    token = redbolt.Locker(sentinels.url, node_timeout=20).acquire("name", LEASE)
+    sentinels.wait_for_listeners()
+    replica.hold(held)
+
+    def promote():
+        eventually(lambda: held == "both" or raw(replica.server, "GET", "name") != token.encode())
+        sentinels.promote(replica)
+
+    with primary.on_stall(promote):
+        stored = resume(actors, sentinels.url, "name", token, lambda: raw(replica.server, "GET", "name"))
+    assert stored not in (None, token.encode())
+    assert not raw(replica.server, "EXISTS", "name")
 
 
 def silence(sentinels):

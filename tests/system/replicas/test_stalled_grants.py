@@ -3,8 +3,10 @@
 import pytest
 
 import redbolt
+from redbolt._locks.redis.operations import acquire
 from tests.support.clients import eventually
-from tests.system.replicas.calls import LEASE, LOCK_KINDS, SingleAttempt
+from tests.support.replicas import is_count
+from tests.system.replicas.calls import LEASE, LOCK_KINDS, SingleAttempt, use
 
 each_kind = pytest.mark.parametrize("kind", LOCK_KINDS)
 
@@ -46,6 +48,41 @@ def test_single_attempt_for_a_lease_below_the_stall_raises(primary, replica, act
 
     with pytest.raises(redbolt.NodesUnavailable):
         SingleAttempt(actors, "Lock", primary.url, lease=1).acquire()
+
+
+def test_single_attempt_raises_if_its_renewed_lease_is_granted_just_before_it_runs_out(
+    primary, replica, new, clock, monkeypatch
+):
+    restart_after_stall = acquire.restart_after_stall
+
+    def let_lease_run_out(*arguments):
+        clock(LEASE)
+        return restart_after_stall(*arguments)
+
+    lock = new("Lock", "name", LEASE, renew=True)
+    use(lock)
+    replica.kill()
+    monkeypatch.setattr(acquire, "restart_after_stall", let_lease_run_out)  # it follows the grant
+
+    with primary.on_stall(lambda: clock(2)), pytest.raises(redbolt.NodesUnavailable, match="lock was free"):
+        lock.acquire(blocking=False)
+    eventually(lambda: not primary.ask("EXISTS", "name"))
+
+
+def test_lock_timeout_does_not_say_that_a_free_lock_is_held(primary, new):
+    def release_after_the_attempt(argv):
+        if argv[0] != b"SET" and not is_count(argv):
+            primary.ask("DEL", "name")
+
+    lock = new("Lock", "name", LEASE, blocking=False)
+    primary.ask("SET", "name", "another holder", "EX", LEASE)
+    with pytest.raises(redbolt.LockTimeout, match="held by somebody else"), lock:
+        pass
+
+    primary.proxy.on_command = release_after_the_attempt
+    with pytest.raises(redbolt.LockTimeout, match="free by now") as raised, lock:
+        pass
+    assert "somebody else" not in str(raised.value)
 
 
 @pytest.mark.slow

@@ -5,7 +5,8 @@ from contextlib import suppress
 import pytest
 
 import redbolt
-from tests.system.replicas.calls import LEASE, module_of, write_in_transaction
+from tests.support.replicas import warnings_with
+from tests.system.replicas.calls import LEASE, module_of, use, write_in_transaction
 
 pytestmark = pytest.mark.heavy
 
@@ -22,15 +23,6 @@ ERRORS = (
     "ERR Connection timed out",
 )
 each_error = pytest.mark.parametrize("error", ERRORS, ids=lambda error: "_".join(error.split()[:2]))
-
-
-def use(lock):
-    assert lock.acquire(blocking=False)
-    lock.release()
-
-
-def warnings_in(caplog):
-    return [record for record in caplog.records if "refuses WAIT" in record.getMessage()]
 
 
 @pytest.mark.parametrize("refusal", ["permission", "unknown_command", "hang_up"])
@@ -52,9 +44,9 @@ def test_server_that_refuses_wait_works_with_one_warning(primary, replica, new, 
     clock(100)  # five minutes are over
     use(lock)
     assert len(primary.proxy.waits) == 2
-    [warning] = warnings_in(caplog)
-    assert warning.levelname == "WARNING"
-    assert "secret" not in warning.getMessage()
+    [warning] = warnings_with(caplog, "refuses WAIT")
+    assert "replicas=" in warning
+    assert "secret" not in warning
 
 
 def test_wait_is_used_five_minutes_after_a_refusal_has_ended(primary, replica, new, clock):
@@ -72,19 +64,17 @@ def test_server_without_replicas_gets_no_wait_and_causes_no_warning(primary, new
     primary.proxy.hangs_up_on_wait = True
     with primary.expect_no_wait():
         use(new("Lock", "name", LEASE))
-    assert warnings_in(caplog) == []
+    assert warnings_with(caplog, "refuses WAIT") == []
 
 
-def test_no_replica_is_assumed_for_five_minutes_if_the_count_is_refused(primary, replica, new, clock):
-    lock = new("Lock", "name", LEASE)
+def test_replica_is_awaited_during_and_after_a_refusal_of_the_count(primary, replica, lock, clock):
     primary.proxy.count_error = "NOPERM this user has no permissions to run the 'eval' command"
-    with primary.expect_no_wait():
-        use(lock)
-        primary.proxy.count_error = ""
-        clock(200)
-        use(lock)
-    assert primary.proxy.counts == 1
+    for pause in 0, 200:
+        clock(pause)
+        with primary.expect_wait(replica):
+            use(lock)
 
+    primary.proxy.count_error = ""
     clock(101)
     with primary.expect_wait(replica):
         use(lock)
