@@ -11,7 +11,7 @@ from tests.support.clients import eventually
 from tests.support.replicas import WAIT_SECONDS, warnings_with
 from tests.system.replicas.calls import LEASE
 
-DISTANCE = 2  # in WAITs, so the replica is about 250 ms away
+DISTANCE = 5  # in WAITs, so about half a second; longer than the time between two batches of renewals
 MAX_MISSES = 10  # half of a stall
 WRITES = 30
 

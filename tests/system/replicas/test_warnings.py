@@ -3,7 +3,7 @@
 import pytest
 
 import redbolt
-from tests.support.clients import eventually
+from tests.support.clients import client_list, eventually
 from tests.support.other_servers import kvrocks  # noqa: F401
 from tests.support.replicas import (
     HIDDEN_REPLICAS,
@@ -47,7 +47,7 @@ def test_drop_does_not_also_warn_of_slowness(primary, replica, forced_engine, cl
     """Each thread's write has taken seconds when the remaining replica's confirmation becomes enough."""
 
     def blocked_clients():
-        return [row.split()[0][3:] for row in primary.ask("CLIENT", "LIST").splitlines() if b"flags=b" in row]
+        return [client["id"] for client in client_list(primary.server) if "b" in client["flags"]]
 
     primary.add_replica()
     locks = [redbolt.Lock(primary.url, name, LEASE, node_timeout=20) for name in "abcd"]
