@@ -29,7 +29,7 @@ def lag_briefly(primary, replica, semaphore):
 
 def test_earlier_lag_does_not_shorten_the_wait_for_an_online_replica(primary, replica, semaphore, clock):
     lag_briefly(primary, replica, semaphore)
-    clock(3)
+    primary.pass_time(clock, 3)
     with primary.expect_wait(replica):
         semaphore.release()
 
