@@ -55,13 +55,7 @@ def test_busy_loop_neither_drops_a_far_replica_nor_fails(primary, replica, force
 
 
 @pytest.mark.parametrize("distance", [DISTANCE, pytest.param(LONG_DISTANCE, marks=pytest.mark.timing)])
-def test_many_renewals_neither_drop_a_far_replica_nor_fail(
-    primary, replica, new, clock, caplog, distance, engine_kind, request
-):
-    if engine_kind == "pure" and distance == LONG_DISTANCE:
-        reason = "the pure engine holds a renewal back only for a twentieth of its lease"
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=False))
-
+def test_many_renewals_neither_drop_a_far_replica_nor_fail(primary, replica, new, clock, caplog, distance):
     lease = 6
     with ExitStack() as stack:
         locks = []
