@@ -11,6 +11,12 @@ if reply then
   return reply
 end
 
+local mark, record_mark
+if call.options.mark then
+-- include stock/include/history.lua
+  mark, record_mark = check_history(call)
+end
+
 local last = tonumber(redis.call('hget', call.bought, 'sale') or 0)
 local sale = string.format('%d', math.max(now_ms(call), last + 1))
 
@@ -19,7 +25,10 @@ local sale = string.format('%d', math.max(now_ms(call), last + 1))
 -- and this call can be retried if UNLINK fails.
 redis.call('set', KEYS[1], string.format('%d LATE', ARGV[1] - 1), 'PX', '600000')
 redis.call('unlink', call.bought)
-reply = store_reply('DONE')
+reply = store_reply('DONE' .. (mark or ''))
+if record_mark then
+  record_mark()
+end
 write('hset', call.bought, 'sale', sale)
 log(call, 'reset_limits', '', '{}', '')
 return reply
