@@ -40,7 +40,8 @@ def checked_records(
     records = ShopRecords({}, {}, {})
     for row in orders:
         try:
-            records.orders[_order_id(row)] = _checked_order(row)
+            order_id = _order_id(row)
+            records.orders[order_id] = _checked_order(row)
         except (TypeError, ValueError) as error:
             id = row.get("id") if isinstance(row, Mapping) else None
             raise _error_about("order", row if id is None else id, error) from None
