@@ -6,7 +6,7 @@ import redis
 
 from .clients import raw
 
-__all__ = ["Snapshot", "evicting", "logged_errors"]
+__all__ = ["Snapshot", "crash", "evicting", "logged_errors"]
 
 _FILLER = "x" * 20_000
 _FILLER_SECONDS = 25  # less than the default lease, since the key that expires first is evicted first
@@ -31,6 +31,11 @@ class Snapshot:
             for key, value in self._values.items():
                 pipeline.restore(key, 0, value)
             pipeline.execute()
+
+
+def crash(node):
+    node.kill()
+    node.start()
 
 
 @contextmanager

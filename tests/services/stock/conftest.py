@@ -4,6 +4,9 @@ from functools import partial
 
 import pytest
 
+from redbolt._base.clock import now_ns
+from redbolt._redis.engine.drivers import Sleep
+from redbolt.local import LocalNodes
 from tests.services.stock.helpers import in_new_process
 
 
@@ -26,3 +29,21 @@ def new_stock(actors, valkey, request):
 def new_worker(new_stock):
     """Like `new_stock`, but each stock behaves as if it were in a process of its own."""
     return lambda *url, **options: in_new_process(partial(new_stock, *url, **options))
+
+
+@pytest.fixture
+def durable(server, tmp_path):
+    """A server that starts from its last snapshot."""
+    with LocalNodes(server=server, config=("--dir", str(tmp_path))) as [node]:
+        yield node
+
+
+@pytest.fixture
+def quick_pause(clock, monkeypatch):
+    """Let `Stock.pause` move the clock instead of waiting."""
+
+    def skip(until_ns):
+        clock((until_ns - now_ns()) / 1e9)
+        return Sleep(0)
+
+    monkeypatch.setattr("redbolt._services.stock.stops.Sleep", skip)
