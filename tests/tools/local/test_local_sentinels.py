@@ -1,4 +1,4 @@
-"""The settings that `LocalSentinels` gives to its sentinels, and the lag of its replicas."""
+"""The settings that `LocalSentinels` gives to its servers and sentinels, and the lag of its replicas."""
 
 import math
 import time
@@ -18,6 +18,45 @@ def test_default_down_after_outlasts_the_second_in_which_sentinels_reach_a_new_p
         settings = raw(group.sentinels[0], "SENTINEL MASTER", group.name)
 
     assert settings["down-after-milliseconds"] == 1500
+
+
+@pytest.mark.slow
+def test_config_reaches_the_primary_and_its_replicas():
+    with LocalSentinels(1, 1, config=("--maxmemory", "64mb")) as group:
+        limits = [raw(server, "INFO", "memory")["maxmemory"] for server in group.servers]
+
+    assert limits == [64 << 20] * 2
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("config", "delay"), [((), 0), (("--repl-diskless-sync-delay", "3"), 3)])
+def test_config_overrides_the_options_of_the_class(config, delay):
+    with LocalSentinels(1, 0, config=config) as group:
+        [value] = raw(group.primary, "CONFIG GET", "repl-diskless-sync-delay").values()
+
+    assert int(value) == delay
+
+
+def test_config_as_one_string_is_refused():
+    with pytest.raises(TypeError, match="config must be a sequence"):
+        LocalSentinels(config="--appendonly yes")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("config", "kept"), [((), b"2"), (("--appendonly", "no"), b"1")], ids=["append-only file", "snapshot"]
+)
+def test_crashed_primary_restarts_with_what_it_has_persisted(config, kept):
+    with LocalSentinels(1, 0, down_after=60, aof=True, config=config) as group:
+        primary = group.primary
+        raw(primary, "SET", "key", 1)
+        raw(primary, "SAVE")
+        raw(primary, "SET", "key", 2)
+
+        primary.kill()
+        primary.start(empty=False)
+
+        assert raw(group.primary, "GET", "key") == kept
 
 
 def await_promotion(group, old_primary):

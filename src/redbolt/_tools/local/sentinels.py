@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections.abc import Sequence
 from contextlib import ExitStack
 from types import TracebackType
 
@@ -34,10 +35,12 @@ class LocalSentinels:
         lag: seconds that each write takes to reach the replicas, until the first failover. That failover
             loses the writes that are still on their way. Default 0.
         server: the server program; see ``find_server``.
+        aof, config: as for `LocalNodes`. They apply to the primary and its replicas, not to the sentinels.
         start_timeout: seconds to wait for the servers and sentinels to become ready. Default 20.
 
     Raises:
         ValueError: ``lag`` is negative or not finite.
+        TypeError: ``config`` is a single string.
     """
 
     def __init__(
@@ -49,6 +52,8 @@ class LocalSentinels:
         down_after: float = 1.5,
         lag: float = 0.0,
         server: str | os.PathLike[str] | None = None,
+        aof: bool = False,
+        config: Sequence[str] = (),
         start_timeout: float = 20.0,
     ) -> None:
         if not 0 <= lag < math.inf:
@@ -58,11 +63,9 @@ class LocalSentinels:
         self._down_after = down_after
         self._limit = start_timeout
         self.servers = LocalNodes(
-            1 + replicas,
-            server=server,
-            start_timeout=start_timeout,
-            config=("--repl-diskless-sync-delay", "0"),
+            1 + replicas, server=server, aof=aof, config=config, start_timeout=start_timeout
         )
+        self.servers._config = ("--repl-diskless-sync-delay", "0", *self.servers._config)
         self.sentinels = LocalNodes(
             sentinels, server=server, start_timeout=start_timeout, config=("--sentinel",)
         )
