@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import runpy
@@ -10,9 +11,12 @@ import sys
 from pathlib import Path
 from unittest import mock
 
+import httpx
 import pytest
 import redis
 
+import redbolt
+import redbolt.asyncio
 from tests.support.clients import SLACK
 
 FOLDER = Path(__file__).parents[2] / "examples"
@@ -92,3 +96,19 @@ def test_the_celery_task_retries_the_errors_of_its_client(valkey, monkeypatch, e
     with mock.patch.object(redis.Redis, "rpush", side_effect=[error, 1]) as rpush:
         assert send_report.apply().successful()
     assert [call.args for call in rpush.call_args_list] == [("outcomes", "sent"), ("outcomes", "skipped")]
+
+
+@pytest.mark.slow
+def test_ticket_shop_fails_a_webhook_during_a_stop(valkey, monkeypatch) -> None:
+    monkeypatch.setenv("SHOP_REDIS", valkey.url)
+    shop = runpy.run_path(str(FOLDER / "ticket_shop.py"))
+    redbolt.Stock(valkey.url).pause()
+
+    async def send_webhook():
+        transport = httpx.ASGITransport(shop["app"])
+        async with httpx.AsyncClient(transport=transport, base_url=f"http://{valkey.host}") as client:
+            response = await client.post("/webhooks/1/succeeded")
+        await redbolt.asyncio.close()
+        return response.status_code
+
+    assert asyncio.run(send_webhook()) == 503

@@ -148,6 +148,18 @@ def test_payment_for_an_unknown_order_is_not_refunded(post, paid_back):
     assert not paid_back
 
 
+def test_webhook_fails_during_a_stop_so_that_the_provider_retries_it(shop, url, stock, post, paid_back):
+    stock.pause()
+    request = {"PATH_INFO": "/paid", "wsgi.input": io.StringIO('{"order": "lost"}')}
+    shop.shop(url)(request, respond := mock.Mock())
+    assert respond.call_args.args[0] == "503 Service Unavailable"
+
+    stock.repair([{"id": "lost", "state": "reserved", "cart": {"chair": 1}}], {"chair": 1})
+    stock.resume()
+    assert post("/paid", order="lost") == "paid"
+    assert not paid_back
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_stay_consistent_when_webhooks_race_with_buyers_and_a_recount(
     shop, stock, post, paid_back, client, database, seed
