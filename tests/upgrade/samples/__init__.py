@@ -2,7 +2,6 @@
 
 ``RELEASE.json`` has Redis keys, SQL tables and ZooKeeper nodes. ``RELEASE.pickles.gz`` has the pickles of
 the expressions in `objects`, by kind of server. Neither needs the release, its libraries or git.
-``format-9.json`` has the keys that `writers.stock_histories` writes.
 """
 
 import gzip
@@ -34,13 +33,16 @@ COMMITS = {
     "0.11.0": "fc943db",
     "0.12.0": "e7b6111",
     "0.12.1": "dfc7d721",
+    "0.13.0": "5493fc67",
 }
 """The commit of each release, oldest first. Four releases had the version 0.1.0, so a suffix numbers them."""
 
 WITH_SERVER_DATA = (
     "0.1.0-1", "0.1.0-2", "0.1.0-3", "0.1.0-4", "0.2.0", "0.3.0", "0.5.0", "0.9.0", "0.11.0", "0.12.1",
+    "0.13.0",
 )  # fmt: skip
-"""The first release of each format version, the last with the old way to trim a rate limiter, and the latest.
+"""The first release of each format version, and the last with the old way to trim a rate limiter (0.9.0) or
+to store a fingerprint (0.12.1).
 
 Pickles contain private names, which changed more often, so every release that can pickle a lock has samples.
 """

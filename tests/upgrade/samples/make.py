@@ -58,7 +58,7 @@ def make_pickles(release, running):
 
 def make_tls_pickles(python):
     def output_of(*arguments):
-        environment = old_release.environment()
+        environment = old_release.environment(COMMITS["0.12.1"])
         return subprocess.check_output([python, *arguments], env=environment, cwd=old_release.ROOT)
 
     url = "rediss://127.0.0.1:16379"  # nothing connects to it

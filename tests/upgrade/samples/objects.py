@@ -195,6 +195,7 @@ CANNOT_PICKLE = {
     "0.3.0": NEW_IN_0_4_0,
     "0.4.0": NEW_IN_0_5_0,
     "0.5.0": NEW_IN_0_6_0,
+    "0.13.0": ("_ServerFull",),
 }  # fmt: skip
 """For each release, substrings that identify the expressions which it cannot evaluate or pickle."""
 

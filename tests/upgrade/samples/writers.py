@@ -120,6 +120,7 @@ def adjusted_stock(url):
     shop.adjust({"chair": -2}, id="broken")
 
 
+@since("0.13.0")
 def stock_histories(url):
     """The keys of format version 9: one stock that was resumed, and one that is stopped."""
     client = redis.from_url(url)
