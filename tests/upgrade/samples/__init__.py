@@ -2,6 +2,7 @@
 
 ``RELEASE.json`` has Redis keys, SQL tables and ZooKeeper nodes. ``RELEASE.pickles.gz`` has the pickles of
 the expressions in `objects`, by kind of server. Neither needs the release, its libraries or git.
+``format-10.json`` stands in for the next release: it has the keys that `make.make_format_10` has written.
 """
 
 import gzip

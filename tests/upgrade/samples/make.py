@@ -3,6 +3,7 @@
 Add a release to `COMMITS` first. Samples never change afterwards. It needs both databases and ZooKeeper.
 
 ``--tls PYTHON ...`` instead has 0.12.1 pickle locks on TLS clients, with the redis-py of each interpreter.
+``--format-10`` has the current code write ``format-10.json``, and needs only Valkey.
 """
 
 import argparse
@@ -12,6 +13,8 @@ import os
 import pickle
 import re
 import subprocess
+import sys
+import tempfile
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 
@@ -117,10 +120,30 @@ def make_server_data(release, running):
         data["zookeeper"] = {"nodes": zookeeper_data(release, running["zookeeper"])}
     if release in since("0.1.0-4"):
         data |= {kind: table_data(release, running[kind]) for kind in ("postgresql", "mysql")}
+    write_server_data(release, data)
 
+
+def make_format_10():
+    def write(function):
+        program = f"from {writers.__name__} import *; {function.__name__}({node.url!r})"
+        subprocess.run([sys.executable, "-c", program], cwd=old_release.ROOT, check=True)
+
+    with tempfile.TemporaryDirectory() as folder, LocalNodes(config=("--dir", folder)) as [node]:
+        write(writers.stock_before_restart)
+        raw(node, "SAVE")
+        node.kill()
+        node.start()
+        write(writers.stocks_after_restart)
+
+        seconds, microseconds = raw(node, "TIME")
+        data = {"now_ms": seconds * 1000 + microseconds // 1000, "keys": servers.dump_redis(node.url)}
+    write_server_data("format-10", {"redis": data})
+
+
+def write_server_data(name, data):
     text = json.dumps(data, indent=1)
     one_line_per_entry = re.sub(r"\n {4,}|\n {3}(?=[\]}])", "", text)
-    (FOLDER / f"{release}.json").write_text(one_line_per_entry + "\n")
+    (FOLDER / f"{name}.json").write_text(one_line_per_entry + "\n")
 
 
 def make_samples(releases):
@@ -144,7 +167,10 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("releases", nargs="*", choices=list(COMMITS), metavar="RELEASE")
     parser.add_argument("--tls", nargs="+", default=[], metavar="PYTHON")
+    parser.add_argument("--format-10", action="store_true")
     options = parser.parse_args()
+    if options.format_10:
+        make_format_10()
     for python in options.tls:
         make_tls_pickles(python)
     if options.releases:

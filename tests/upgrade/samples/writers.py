@@ -7,6 +7,7 @@ a function.
 import signal
 import sys
 import threading
+from contextlib import suppress
 from importlib import import_module
 
 import redis
@@ -133,6 +134,42 @@ def stock_histories(url):
     shop = redbolt.Stock(url, "resumed:", **PATIENT)
     assert shop.resume()
     shop.set({"chair": 10})
+
+
+def stock_before_restart(url):
+    """The keys of format version 10 begin here. The server then restarts from a snapshot."""
+    redbolt.Stock(url, "doubted:", **PATIENT).add({"chair": 10})
+
+
+def stocks_after_restart(url):
+    with suppress(redbolt.SalesStopped):
+        redbolt.Stock(url, "doubted:", **PATIENT).take({"chair": 1})
+
+    redbolt.Stock(url, "volatile:", **PATIENT).add({"chair": 10})
+    paused = redbolt.Stock(url, "paused:", **PATIENT)
+    paused.add({"chair": 10})
+    paused.pause()
+    repair(redbolt.Stock(url, "repaired:", **PATIENT))
+
+    redis.from_url(url).config_set("appendonly", "yes")
+    redbolt.Stock(url, "durable:", **PATIENT).add({"chair": 10})
+
+
+def repair(stock):
+    """Write each kind of repaired record. Six chairs are then available, and one lamp too many is sold."""
+    stock.set({"chair": 10, "lamp": 2})
+    stock.reserve({"lamp": 2}, id="paid")
+    orders = [
+        {"id": "sold", "state": "sold", "cart": {"chair": 3}, "refunds": {"return": {"chair": 1}}, **ANN},
+        {"id": "held", "state": "reserved", "cart": {"chair": 2}, **ANN},
+        {"id": "paid", "state": "sold", "cart": {"lamp": 2}},
+        {"id": "oversold", "state": "sold", "cart": {"lamp": 1}},
+        {"id": "dropped", "state": "reserved", "cart": {"lamp": 1}},
+        {"id": "closed", "state": "cancelled", "cart": {"chair": 1}},
+    ]
+    stock.pause()
+    stock.repair(orders, {"chair": 8, "lamp": -1}, deliveries={"delivery": {"chair": 10}})
+    assert stock.resume()
 
 
 @since("0.1.0-4")
