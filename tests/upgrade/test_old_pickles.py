@@ -283,23 +283,19 @@ def test_each_documented_class_and_function_of_the_last_release_is_loaded():
     assert [name for name in names if pickle.loads(pickles[name]) != pkgutil.resolve_name(name)] == []
 
 
-PICKLE_SUBCLASSES = """
-import pickle, sys
-from tests.upgrade.samples.subclasses import RateLimiter, Stock
-url = sys.argv[1]
-limiter = RateLimiter(url, "name", "1/h", blocking=False, node_timeout=5)
-pickle.dump((Stock(url, node_timeout=5), limiter), sys.stdout.buffer)
-"""
-
-
-@pytest.mark.optional  # needs git
-def test_subclasses_that_pickle_all_their_attributes_are_loaded(valkey):
-    stock, limiter = pickle.loads(old_release.run("-c", PICKLE_SUBCLASSES, valkey.url))
+@pytest.mark.parametrize("release", since("0.12.1"), indirect=True)
+def test_subclasses_that_pickle_all_their_attributes_are_loaded(release, valkey, monkeypatch):
+    monkeypatch.setattr("redbolt._services.stock.stops._NOTICE_NS", 0)
+    pickled = pickles_of(f"{release}-subclasses", "node", valkey.url)
+    stock, limiter = (pickle.loads(pickled[name]) for name in ("Stock", "RateLimiter"))
 
     stock.add({"chair": 2})
     assert stock.take({"chair": 1}) == {"chair": 1}
     with pytest.raises(redbolt.OutOfStock):
         stock.take({"chair": 2})
+    stock.pause()
+    with pytest.raises(redbolt.SalesStopped):
+        stock.confirm("unknown")
 
     assert limiter.acquire()
     assert not limiter.acquire()

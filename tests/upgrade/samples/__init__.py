@@ -1,7 +1,8 @@
 """Data that earlier releases have stored. `make` records it, and the functions here load it for a test.
 
 ``RELEASE.json`` has Redis keys, SQL tables and ZooKeeper nodes. ``RELEASE.pickles.gz`` has the pickles of
-the expressions in `objects`, by kind of server. Neither needs the release, its libraries or git.
+the expressions in `objects`, by kind of server, and ``RELEASE-subclasses.pickles.gz`` those of `subclasses`.
+None of them needs the release, its libraries or git.
 ``format-10.json`` stands in for the next release: it has the keys that `make.make_format_10` has written.
 """
 

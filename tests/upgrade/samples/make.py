@@ -26,7 +26,16 @@ from tests.support.clients import eventually, raw
 from tests.support.databases import MariaDB, PostgreSQL
 from tests.support.server_clock import ServerClock
 from tests.support.zookeeper import ZooKeepers
-from tests.upgrade.samples import COMMITS, FOLDER, WITH_SERVER_DATA, objects, servers, since, writers
+from tests.upgrade.samples import (
+    COMMITS,
+    FOLDER,
+    WITH_SERVER_DATA,
+    objects,
+    servers,
+    since,
+    subclasses,
+    writers,
+)
 
 ON_DATABASE = [*objects.ON_DATABASE, *objects.DATABASE_SERVERS, *objects.IN_SCHEMA]
 PICKLES = {
@@ -57,6 +66,12 @@ def make_pickles(release, running):
             by_kind[kind] = url, pickle.loads(output)
     if by_kind:
         write_pickles(release, by_kind)
+
+
+def make_subclass_pickles(release, url):
+    program = f"from {subclasses.__name__} import write_pickles; write_pickles({url!r})"
+    output = old_release.run("-c", program, commit=COMMITS[release])
+    write_pickles(f"{release}-subclasses", {"node": (url, pickle.loads(output))})
 
 
 def make_tls_pickles(python):
@@ -159,6 +174,8 @@ def make_samples(releases):
         for release in releases:
             print(release, flush=True)
             make_pickles(release, running)
+            if release in since("0.12.1"):
+                make_subclass_pickles(release, running["node"].url)
             if release in WITH_SERVER_DATA:
                 make_server_data(release, running)
 
