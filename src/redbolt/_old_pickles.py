@@ -117,7 +117,7 @@ class _OldErrors:
 
     def __new__(cls, *classes: type) -> Any:
         errors_type = import_module("redbolt._redis.clients.valkey_errors").Errors
-        return errors_type(*classes[: len(errors_type._fields)])
+        return errors_type(*classes[: errors_type._fields.index("RateLimited") + 1])
 
 
 class _OldLockSpec:
