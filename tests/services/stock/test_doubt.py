@@ -110,9 +110,11 @@ def promoted_replica(primary, server):
         yield replica
 
 
-def test_restart_with_an_append_only_file_raises_no_doubt(new_worker, server):
+@pytest.mark.parametrize("info", ["+info", "-info"])
+def test_restart_with_an_append_only_file_raises_no_doubt(new_worker, server, info):
     with LocalNodes(server=server, aof=True) as [node]:
-        new_worker(node.url).add({"chair": 12})
+        raw(node, "ACL", "SETUSER", "importer", "on", ">secret", "~*", "+@all", info)
+        new_worker(node.url.replace("//", "//importer:secret@"), replicas=0).add({"chair": 12})
         raw(node, "BGREWRITEAOF")  # the file then begins with a snapshot
         eventually(lambda: not raw(node, "INFO", "persistence")["aof_rewrite_in_progress"], 30)
         node.kill()
