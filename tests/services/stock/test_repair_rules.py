@@ -1,6 +1,7 @@
 """What `Stock.repair` makes of the shop's records, and what it refuses."""
 
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 
 import pytest
 
@@ -108,6 +109,13 @@ def test_ordered_item_that_is_not_on_hand_counts_as_zero_and_others_stay(stock):
     assert stock.available("lamp") == 3
 
 
+def test_state_can_be_an_enum(stock):
+    state = Enum("State", {"SOLD": "sold"}, type=str).SOLD
+    repaired(stock, [order(1, state)], {"seat": 1})
+
+    assert stock.order(1).state == "sold"
+
+
 def test_payment_during_a_repair_is_kept(stock, new_worker, valkey, monkeypatch):
     stock.reserve(SEAT, id="paying")
     webhook = redbolt.Stock(valkey.url, node_timeout=5)
@@ -170,6 +178,7 @@ BAD_ORDERS = [
     (ValueError, {"customer": "ann", "limit": 0}, "limit"),
     (TypeError, {"until": "tomorrow"}, "until must be a datetime"),
     (ValueError, {"until": in_minutes(1).replace(tzinfo=None)}, "no time zone"),
+    (ValueError, {"id": "good", "cart": {"lamp": 1}}, "two rows that differ"),
     (ValueError, {"refunds": {"back": {"seat": 2}}}, "exceeds the cart"),
     (ValueError, {"refunds": {"order-7": SEAT}}, "an id of its own"),
 ]
@@ -182,7 +191,7 @@ def test_bad_order_is_named_before_anything_is_written(stock, valkey, error_type
     orders = [order("good"), order("order-7") | fields]
 
     error = assert_raises(error_type, stock.repair, orders, {"seat": 1}, deliveries={"van": SEAT})
-    assert "'order-7'" in str(error)
+    assert repr(orders[1]["id"]) in str(error)
     assert cause in str(error)
     assert dump_keys(valkey) == before
 

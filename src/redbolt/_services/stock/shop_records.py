@@ -30,7 +30,7 @@ class ShopRecords(NamedTuple):
 def checked_records(
     orders: Iterable[Mapping[str, Any]], on_hand: Mapping[Any, Any], deliveries: Mapping[Any, Any] | None
 ) -> ShopRecords:
-    """Validate the arguments of `Stock.repair`. If an order is listed twice, the later row counts.
+    """Validate the arguments of `Stock.repair`.
 
     Raises:
         TypeError, ValueError: the message names the order, the delivery or the item.
@@ -41,7 +41,9 @@ def checked_records(
     for row in orders:
         try:
             order_id = _order_id(row)
-            records.orders[order_id] = _checked_order(row)
+            order = _checked_order(row)
+            if records.orders.setdefault(order_id, order) != order:
+                raise ValueError("it has two rows that differ, but needs one with its whole cart")
         except (TypeError, ValueError) as error:
             id = row.get("id") if isinstance(row, Mapping) else None
             raise _error_about("order", row if id is None else id, error) from None
@@ -102,11 +104,11 @@ def _checked_order(row: Mapping[str, Any]) -> Entry:
     if state not in _STATES:
         raise ValueError(f"state must be one of {', '.join(_STATES)}, not {state!r:.60}")
     has_goods = row.get("cart") or state in ("reserved", "sold")
-    order = Entry(str(state), _checked_goods(row.get("cart")) if has_goods else {})
+    order = Entry(_STATES[_STATES.index(state)], _checked_goods(row.get("cart")) if has_goods else {})
 
     if row.get("customer") is not None:
         order.customer = _name(row["customer"], "customer")
-    if row.get("limit") is not None and order.customer:
+    if row.get("limit") is not None:
         order.limit = checked_quantity(row["limit"], "limit")
     if row.get("until") is not None:
         order.until = _checked_time(row["until"])
