@@ -102,6 +102,36 @@ def test_carts_are_kept_only_within_the_customers_limit(stock):
     assert_raises(OverLimit, stock.take, SEAT, **ann)
 
 
+def test_order_that_is_listed_without_its_customer_keeps_them(stock):
+    stock.add({"seat": 10})
+    stock.take(SEAT, id="ann", customer="ann", limit=1)
+    for name in "bob", "cem":
+        stock.reserve(SEAT, id=name, customer=name, limit=1)
+
+    orders = [order("ann"), order("bob", "reserved"), order("cem", "reserved")]
+    assert repaired(stock, orders, {"seat": 11}) == NOTHING
+    assert_raises(OverLimit, stock.take, SEAT, customer="ann", limit=1)
+
+
+@pytest.mark.parametrize("customer", ["ann", None])
+def test_sale_before_reset_limits_does_not_count_against_a_cart(stock, customer):
+    stock.take(SEAT, id=1, customer="ann", limit=1)
+    stock.reset_limits()
+    stock.reserve(SEAT, id=2, customer="ann", limit=1)
+
+    orders = [order(1, customer=customer), order(2, "reserved", customer="ann", limit=1)]
+    assert repaired(stock, orders, {"seat": 1}) == NOTHING
+
+
+def test_expired_cart_is_revived_only_by_a_later_end(stock):
+    for id in "abandoned", "extended":
+        stock.reserve(SEAT, id=id)
+    expire(stock, "abandoned", "extended")
+
+    orders = [order("abandoned", "reserved"), order("extended", "reserved", until=in_minutes(5))]
+    assert repaired(stock, orders, {"seat": 2}).orders == ["extended"]
+
+
 def test_ordered_item_that_is_not_on_hand_counts_as_zero_and_others_stay(stock):
     stock.add({"lamp": 3})
 

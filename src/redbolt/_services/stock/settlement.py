@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-__all__ = ["Entry", "Goods", "Settlement", "settle"]
+__all__ = ["UNKNOWN", "Entry", "Goods", "Settlement", "settle"]
 
 type Goods = dict[str, int]
 
@@ -21,6 +21,7 @@ class Entry:
         goods: its cart, without what was refunded.
         until: when its reservation ends, in milliseconds since 1970; 0 if the shop does not say.
         refunds: the goods of each refund, by its id.
+        is_from_earlier_period: whether the server has it as sold before the last `Stock.reset_limits`.
     """
 
     state: str
@@ -29,10 +30,14 @@ class Entry:
     until: int = 0
     limit: int = 0
     refunds: dict[str, Goods] = field(default_factory=dict)
+    is_from_earlier_period: bool = False
 
     def effect(self) -> tuple[object, ...] | None:
         """Return what matters to the counts and the limits, or None if the order holds no goods."""
         return (self.state, self.goods, self.customer) if self.state in ("reserved", "sold") else None
+
+
+UNKNOWN: Final = Entry("unknown", {})
 
 
 class Settlement(NamedTuple):
@@ -45,14 +50,14 @@ class Settlement(NamedTuple):
 
 def settle(listed: dict[str, Entry], stored: dict[str, Entry], on_hand: Goods, now: int) -> Settlement:
     """Merge the shop's orders with the server's. Sales come first, and carts are kept as far as they fit."""
-    orders = {id: _merged(order, stored.get(id), now) for id, order in (stored | listed).items()}
+    orders = {id: _merged(order, stored.get(id, UNKNOWN), now) for id, order in (stored | listed).items()}
     left = defaultdict(int, on_hand)
     owned: Counter[tuple[str, str]] = Counter()
 
-    def deduct(order: Entry, is_on_hand: bool) -> None:
+    def deduct(order: Entry, from_goods: bool, from_limit: bool) -> None:
         for article, quantity in order.goods.items():
-            left[article] -= quantity if is_on_hand else 0
-            owned[order.customer, article] += quantity
+            left[article] -= quantity if from_goods else 0
+            owned[order.customer, article] += quantity if from_limit else 0
 
     def fits(order: Entry) -> bool:
         is_in_stock = all(quantity <= left[article] for article, quantity in order.goods.items())
@@ -65,31 +70,35 @@ def settle(listed: dict[str, Entry], stored: dict[str, Entry], on_hand: Goods, n
 
     for id, order in orders.items():
         if order.state == "sold":
-            # The shop has not subtracted an order that was paid after it read its records.
-            deduct(order, is_on_hand=id not in listed or listed[id].state != "sold")
+            is_subtracted = listed.get(id, UNKNOWN).state == "sold"
+            deduct(
+                order,
+                from_goods=not is_subtracted,
+                from_limit=not stored.get(id, UNKNOWN).is_from_earlier_period,
+            )
 
     dropped = []
     carts = [id for id in reversed(orders) if orders[id].state == "reserved"]
     for id in sorted(carts, key=rank, reverse=True):
         if fits(orders[id]):
-            deduct(orders[id], is_on_hand=True)
+            deduct(orders[id], from_goods=True, from_limit=True)
         else:
             orders[id] = replace(orders[id], state="expired", until=now)
             dropped.append(id)
     return Settlement(orders, dict(left), dropped)
 
 
-def _merged(order: Entry, stored: Entry | None, now: int) -> Entry:
+def _merged(order: Entry, stored: Entry, now: int) -> Entry:
     """The shop decides on a sold or cancelled order. For the others, the server may have later news."""
+    if stored.customer and not order.customer:
+        order = replace(order, customer=stored.customer)
     if order.state in ("sold", "cancelled"):
         return order
-    if stored and stored.state in ("sold", "cancelled"):
-        goods = order.goods or stored.goods
-        return replace(order, state=stored.state, goods=goods, customer=order.customer or stored.customer)
+    if stored.state in ("sold", "cancelled"):
+        return replace(order, state=stored.state, goods=order.goods or stored.goods)
     if order.state == "expired":
         return replace(order, until=min(order.until or now, now))
 
-    held_until = stored.until if stored and stored.state == "reserved" else 0
-    until = max(order.until, held_until) or now + _DEFAULT_TTL_MS
-    limit = order.limit or (stored.limit if stored else 0)
+    until = max(order.until, stored.until) or now + _DEFAULT_TTL_MS
+    limit = (order.limit or stored.limit) if order.customer else 0
     return replace(order, state="reserved" if until > now else "expired", until=until, limit=limit)
