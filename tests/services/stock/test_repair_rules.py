@@ -174,18 +174,35 @@ def test_selling_stock_is_not_repaired(stock, valkey):
     assert dump_keys(valkey) == before
 
 
+AFTER_THE_CRASH = {
+    "nothing": lambda stock: None,
+    "a pause": lambda stock: stock.pause(),
+    "deliveries": lambda stock: [stock.add({"lamp": 1}) for _ in range(9)],
+}
+
+
 @each_api
-def test_resume_refuses_a_repair_that_a_second_crash_has_undone(stock, new_worker, valkey):
+@pytest.mark.parametrize("meanwhile", AFTER_THE_CRASH)
+def test_resume_refuses_a_repair_that_a_second_crash_has_undone(stock, new_worker, valkey, meanwhile):
     snapshot = Snapshot(valkey)
     operator = new_worker()
     operator.pause()
     operator.repair([order(1)], {"seat": 1})
     snapshot.restore()
+    AFTER_THE_CRASH[meanwhile](operator)
 
     assert "lost a part of the repair" in str(assert_raises(SalesStopped, operator.resume))
     assert_raises(SalesStopped, new_worker().take, SEAT)
     repaired(operator, [order(1)], {"seat": 1})
     assert stock.take(SEAT) == {"seat": 0}
+
+
+def test_flushall_undoes_no_repair(stock, valkey):
+    stock.pause()
+    stock.repair([order(1)], {"seat": 1})
+    raw(valkey, "FLUSHALL")
+
+    assert stock.resume() is False
 
 
 def test_repair_notices_a_crash_between_its_steps(stock, valkey, monkeypatch):
