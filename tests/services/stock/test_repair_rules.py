@@ -11,7 +11,7 @@ from redbolt._services.stock import repair
 from tests.services.stock.helpers import assert_raises, dump_keys, expire
 from tests.support.actors import each_api
 from tests.support.clients import raw
-from tests.support.data_loss import Snapshot
+from tests.support.data_loss import Snapshot, evicting
 from tests.support.round_trips import Network
 
 SEAT = {"seat": 1}
@@ -74,6 +74,34 @@ def test_sale_that_the_shop_has_not_recorded_stays_sold(stock):
     found = repaired(stock, [order("paid", "reserved")], {"seat": 2})
     assert found == NOTHING._replace(unrecorded=["paid"])
     assert (stock.order("paid").state, stock.available("seat")) == ("sold", 1)
+
+
+@pytest.mark.parametrize("prefix", ["stock:", "sale [1]*\\é:"])
+def test_sale_that_the_shop_does_not_list_stays_sold(new_worker, quick_pause, prefix):
+    stock = new_worker(prefix=prefix)
+    stock.add({"seat": 2}, id="van")
+    stock.take(SEAT, id="returned")
+    stock.cancel("returned")
+    stock.take(SEAT, id="unsaved")
+
+    assert repaired(stock, [], {"seat": 2}) == NOTHING._replace(unrecorded=["unsaved"])
+    assert stock.available("seat") == 1
+
+
+def test_sale_that_may_be_too_old_to_be_listed_is_not_subtracted_again(stock, valkey):
+    repaired(stock, [order("repaired")], {"seat": 2})
+    stock.take(SEAT, id="old")
+    raw(valkey, "EXPIRE", "redbolt_stock:{stock:}:order:old", 3600)
+
+    assert stock.repair([], {"seat": 1}, dry_run=True) == NOTHING
+
+
+def test_user_without_scan_is_told_what_a_repair_misses(new_worker, quick_pause, node, caplog):
+    raw(node, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "+@all", "-scan")
+    stock = new_worker(node.url.replace("//", "//clerk:secret@"))
+
+    assert repaired(stock, [order(1)], {"seat": 1}).orders == ["1"]
+    assert "Allow SCAN" in caplog.text
 
 
 def test_paid_order_takes_its_seat_back_from_a_cart(stock):
@@ -148,6 +176,7 @@ def test_state_can_be_an_enum(stock):
 
 def test_payment_during_a_repair_is_kept(stock, new_worker, valkey, monkeypatch):
     stock.reserve(SEAT, id="paying")
+    stock.reserve(SEAT, id="unlisted")
     webhook = redbolt.Stock(valkey.url, node_timeout=5)
     settle = repair.settle
 
@@ -159,7 +188,7 @@ def test_payment_during_a_repair_is_kept(stock, new_worker, valkey, monkeypatch)
     monkeypatch.setattr(repair, "settle", settle_and_pay)
     found = repaired(stock, [order("paying", "reserved"), order("lost", cart={"seat": 2})], {"seat": 0})
 
-    assert (found.dropped, found.unrecorded, found.oversold) == ([], ["paying"], {"seat": 1})
+    assert (found.dropped, found.unrecorded, found.oversold) == (["unlisted"], ["paying"], {"seat": 1})
     assert stock.counts(["seat"])["seat"] == (-1, 0)
 
 
@@ -172,6 +201,24 @@ def test_selling_stock_is_not_repaired(stock, valkey):
 
     assert "call pause() first" in str(assert_raises(SetupError, stock.repair, [order(1)], {"seat": 1}))
     assert dump_keys(valkey) == before
+
+
+def test_server_that_could_evict_the_repair_is_not_repaired(new_worker, quick_pause, node):
+    stock = new_worker(node.url)
+    with evicting(node):
+        stock.pause()
+        assert "noeviction" in str(assert_raises(SalesStopped, stock.repair, [order(1)], {"seat": 1}))
+    assert stock.repair([order(1)], {"seat": 1}).orders == ["1"]
+
+
+def test_wrong_key_or_id_on_the_server_is_found_before_an_order_is_written(stock, valkey):
+    stock.add(SEAT, id="van")
+    raw(valkey, "HSET", "stock:lamp", "no", "count")
+    stock.pause()
+
+    assert "'van'" in str(assert_raises(ValueError, stock.repair, [order(1), order("van")], {}))
+    assert "'stock:lamp'" in str(assert_raises(SetupError, stock.repair, [order(1)], {"lamp": 1}))
+    assert stock.order(1) is None
 
 
 AFTER_THE_CRASH = {

@@ -12,7 +12,7 @@ from redbolt._services.stock.requests import checked_cart
 from redbolt._services.stock.settlement import Entry, Goods
 from redbolt._services.stock.validation import MAX_QUANTITY, checked_name, checked_quantity
 
-__all__ = ["ShopRecords", "checked_records"]
+__all__ = ["ShopRecords", "checked_records", "error_about"]
 
 _FIELDS: Final = ("id", "state", "cart", "customer", "until", "limit", "refunds")
 _STATES: Final = ("reserved", "sold", "cancelled", "expired")
@@ -46,7 +46,7 @@ def checked_records(
                 raise ValueError("it has two rows that differ, but needs one with its whole cart")
         except (TypeError, ValueError) as error:
             id = row.get("id") if isinstance(row, Mapping) else None
-            raise _error_about("order", row if id is None else id, error) from None
+            raise error_about("order", row if id is None else id, error) from None
 
     for article, count in _checked_mapping(on_hand, "on_hand").items():
         with _about("item", article):
@@ -62,7 +62,8 @@ def checked_records(
     return records
 
 
-def _error_about(kind: str, name: object, error: Exception) -> Exception:
+def error_about(kind: str, name: object, error: Exception) -> Exception:
+    """Return an error of the same kind, which names the record that has caused it."""
     error_type = TypeError if isinstance(error, TypeError) else ValueError
     return error_type(f"cannot use the {kind} {name!r:.200}: {error}. Nothing was changed")
 
@@ -72,7 +73,7 @@ def _about(kind: str, name: object) -> Iterator[None]:
     try:
         yield
     except (TypeError, ValueError) as error:
-        raise _error_about(kind, name, error) from None
+        raise error_about(kind, name, error) from None
 
 
 def _checked_mapping(value: object, label: str) -> Mapping[Any, Any]:
@@ -142,4 +143,4 @@ def _check_ids(records: ShopRecords) -> None:
     for id, uses in Counter([*records.orders, *refunds, *records.deliveries]).most_common(1):
         if uses > 1:
             error = ValueError("each order, refund and delivery needs an id of its own")
-            raise _error_about("id", id, error)
+            raise error_about("id", id, error)
