@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from redbolt._cli.count_file import CountFileError, read_count_file
+from redbolt._cli.count_file import read_count_file
+from redbolt._cli.count_rows import CountFileError
 
 
 def counts_in(contents):
@@ -60,7 +61,20 @@ def test_number_with_one_reading_is_accepted(text):
 
 @pytest.mark.parametrize(
     "text",
-    ["1,000", "1.234", "12.5", "1,234.5", "1,234,00", "12 34", "-1", "+1", "1E+06", "5 kg", "#N/A", "9" * 17],
+    [
+        "1,000",
+        "1.234",
+        "12.5",
+        "1,234.5",
+        "1,234,00",
+        "12 34",
+        "-1.5",
+        "+1",
+        "1E+06",
+        "5 kg",
+        "#N/A",
+        "9" * 17,
+    ],
 )
 @pytest.mark.parametrize("template", ["chair;{}\nlamp;1\n", 'item,count\nchair,"{}"\n'])
 def test_other_numbers_are_refused_even_in_the_first_row(template, text):
@@ -98,3 +112,18 @@ def test_other_numbers_are_refused_even_in_the_first_row(template, text):
 def test_error_names_the_line_and_the_cause(contents, message):
     with pytest.raises(CountFileError, match=re.escape(message)):
         counts_in(contents)
+
+
+@pytest.mark.parametrize("text", ["-2", "-2.0000", "\u22122", "'-2"])
+def test_negative_count_leaves_nothing_on_hand(text):
+    [chair, _] = read_count_file(f"chair;{text}\nlamp;1\n".encode()).entries
+    assert (chair.stated, chair.quantity) == (-2, 0)
+
+
+@pytest.mark.parametrize("digits", [17, 100_000, 200_000])
+def test_very_long_count_is_refused_with_the_limit(digits):
+    with pytest.raises(CountFileError) as refusal:
+        counts_in(f"chair,{'9' * digits}\n")
+    assert (
+        str(refusal.value) == f"line 1: the count has {digits} digits, but the largest is 10**15: correct it"
+    )

@@ -1,5 +1,6 @@
 """The commands for a repair: `redbolt stock ls`, `set --from` and `resume`."""
 
+import io
 import json
 import os
 import subprocess
@@ -116,6 +117,7 @@ def test_load_shows_the_changes_and_keeps_reservations_and_other_items(valkey, s
     assert lines == [
         "'chair'  7 available, 3 reserved -> 2 on hand; the reservations will lack 1",
         "'chiar'  new: 5",
+        "items are read from column 1 ('item'), counts from column 2 ('count')",
     ]
     assert summary.endswith("prefix 'stock:': 1 to change, 1 new, 1 unchanged")
     assert listed(valkey.url) == [("chair", 0, 3), ("chiar", 5, 0), ("lamp", 4, 0), ("sofa", 0, 0)]
@@ -157,6 +159,40 @@ def test_error_anywhere_changes_nothing(valkey, stock, text, code, message):
     result = load(valkey.url, text, "--yes")
     assert (result.exit_code, listed(valkey.url)) == (code, before)
     assert message in result.stderr
+
+
+def test_load_by_named_columns_lists_skipped_rows_and_negative_counts(valkey, stock):
+    export = "Title,Code,Left,Price\nChair,chair,-2,89\nPhoto,,,\nLamp,lamp,,39\nSofa,sofa,5,400\n"
+    result = load(valkey.url, export, "--yes", "--item-column", "code", "--count-column", "Left")
+    *lines, summary = result.stderr.splitlines()
+    assert lines[2:] == [
+        "line 3 is skipped: the item's name is missing",
+        "line 4 is skipped: 'lamp' has no count",
+        "line 2: 'chair' has -2, which is stored as 0: none is for sale",
+        "items are read from column 2 ('Code'), counts from column 3 ('Left')",
+    ]
+    assert summary.endswith("2 to change, 0 new, 0 unchanged, 2 skipped")
+    stock.release("order")
+    assert listed(valkey.url) == [("chair", 0, 0), ("lamp", 4, 0), ("sofa", 5, 0)]
+
+
+def test_load_without_a_header_names_the_columns_by_number(valkey):
+    assert "items are read from column 2, counts from column 3" in load(valkey.url, ",chair,1\n", "-y").stderr
+
+
+def test_column_options_need_a_file(valkey):
+    result = invoke(valkey.url, "stock", "set", "chair", "1", "--yes", "--count-column", "qty")
+    assert (result.exit_code, "need --from" in result.stderr) == (2, True)
+
+
+def test_endless_file_is_refused_at_the_limit(valkey):
+    class Endless(io.BytesIO):
+        def read(self, size=-1):
+            assert size >= 0, "this would read until the memory is full"
+            return bytes(size)
+
+    result = load(valkey.url, Endless(), "--yes")
+    assert (result.exit_code, "larger than the limit of 250 MB" in result.stderr) == (2, True)
 
 
 def test_presumed_header_is_named(valkey):

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
-from redbolt._cli.count_file import CountFile, CountFileError, Entry, read_count_file
+from redbolt._cli.count_file import CountFile, Entry, read_count_file
+from redbolt._cli.count_rows import MAX_FILE_BYTES, CountFileError
 from redbolt._cli.output import print_line, print_rows
 from redbolt._cli.stock_access import ITEMS_PER_CALL, address_of, open_stock, require_terminal
 from redbolt._services.stock.validation import checked_name
@@ -30,6 +31,7 @@ type _Batch = tuple[Entry, ...]
 
 def load_counts(
     file: BinaryIO,
+    headings: tuple[str | None, str | None],
     nodes: tuple[str, ...],
     prefix: str,
     as_json: bool,
@@ -37,16 +39,22 @@ def load_counts(
     yes: bool,
     options: dict[str, Any],
 ) -> None:
-    """Set the counts that a CSV file has. ``options`` are arguments of `Stock`."""
+    """Set the counts that a CSV file has.
+
+    ``headings`` are those of the items and the counts, if the user has named them. ``options`` are
+    arguments of `Stock`.
+    """
     with _refusing_file(), open_stock(nodes, prefix, as_json, **options) as stock:
-        contents = read_count_file(file.read())
+        contents = read_count_file(file.read(MAX_FILE_BYTES + 1), *headings)
         entries = contents.entries
         batches = _split_into_batches(entries, prefix, options["lock"] or "")
         ids = _batch_ids(id, len(batches))
         _check_presumed_headings(contents, nodes[0], prefix)
         before = _read_existing_counts(stock, batches, nodes[0], prefix)
 
-    _show_changes(entries, before, f"{address_of(nodes)}, prefix {quoted(prefix)}")
+    _show_changes(entries, before)
+    _show_reading(contents)
+    _show_summary(contents, before, f"{address_of(nodes)}, prefix {quoted(prefix)}")
     if id is not None:
         print_line(f"Items that were already set with --id {quoted(id)} will not be set again", err=True)
     if not yes:
@@ -128,17 +136,38 @@ def _read_existing_counts(stock: Stock, batches: list[_Batch], url: str, prefix:
     return {article: count for article, count in counts.items() if article not in new}
 
 
-def _show_changes(entries: Sequence[Entry], before: dict[str, Count], location: str) -> None:
+def _show_changes(entries: Sequence[Entry], before: dict[str, Count]) -> None:
     """List the changes, and then the new items, which are most often mistyped names."""
-    changes = [_describe_change(entry, before[entry.article]) for entry in entries if entry.article in before]
-    changed = [change for change in changes if change is not None]
-    new = [
-        f"{quoted(entry.article)}  new: {entry.quantity}" for entry in entries if entry.article not in before
-    ]
-    for line in (*changed, *new):
+    for line in _changes(entries, before):
         print_line(line, err=True)
-    unchanged = len(changes) - len(changed)
-    print_line(f"{location}: {len(changed)} to change, {len(new)} new, {unchanged} unchanged", err=True)
+    for entry in entries:
+        if entry.article not in before:
+            print_line(f"{quoted(entry.article)}  new: {entry.quantity}", err=True)
+
+
+def _show_reading(contents: CountFile) -> None:
+    """Say how the file was read. This follows the changes, so that it is on the screen at the question."""
+    for row in contents.skipped:
+        print_line(f"line {row.line} is skipped: {row.reason}", err=True)
+    for entry in contents.entries:
+        if entry.stated < 0:
+            note = f"{quoted(entry.article)} has {entry.stated}, which is stored as 0: none is for sale"
+            print_line(f"line {entry.line}: {note}", err=True)
+    print_line(f"items are read from {contents.item_column}, counts from {contents.count_column}", err=True)
+
+
+def _show_summary(contents: CountFile, before: dict[str, Count], location: str) -> None:
+    changed = len(_changes(contents.entries, before))
+    new = len(contents.entries) - len(before)
+    summary = f"{changed} to change, {new} new, {len(before) - changed} unchanged"
+    if contents.skipped:
+        summary += f", {len(contents.skipped)} skipped"
+    print_line(f"{location}: {summary}", err=True)
+
+
+def _changes(entries: Sequence[Entry], before: dict[str, Count]) -> list[str]:
+    lines = (_describe_change(entry, before[entry.article]) for entry in entries if entry.article in before)
+    return [line for line in lines if line is not None]
 
 
 def _describe_change(entry: Entry, before: Count) -> str | None:
