@@ -268,7 +268,7 @@ def test_counts_are_loaded_and_sales_resumed_after_a_crash():
         node.start(empty=False)
         stock.add({"lamp": 1})  # notices the loss
 
-        assert listed(node.url) == [("chair", 12, 0), ("lamp", 1, 0)]
+        assert listed(node.url) == [("chair", 12, 0, "lost"), ("lamp", 1, 0, "lost")]
         assert load(node.url, "chair,2\n", "--yes").exit_code == 0
         assert "add --yes" in invoke(node.url, "stock", "resume").stderr
         with pytest.raises(redbolt.SetupError, match="has lost changes"):

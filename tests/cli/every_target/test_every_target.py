@@ -345,6 +345,19 @@ def stock_set_loads_a_file(target, name):
     assert stock.counts(["chair", "lamp"]) == {"chair": (5, 3), "lamp": (2, 0)}
 
 
+def stock_pause_stops_the_sales(target, name):
+    stock, prefix = stock_with_an_order(target, name)
+    assert target.rows("stock pause", "--yes", "--prefix", prefix) == [{"was_stopped": False}]
+    with pytest.raises(redbolt.SalesStopped, match="paused"):
+        stock.take({"chair": 1})
+
+    assert [row["stop"] for row in target.rows("stock ls", "--prefix", prefix)] == ["paused"]
+    [report] = target.rows("doctor")
+    stops = [stop for node in report["nodes"] for stop in node["stock"]["stops"] if name in stop["prefix"]]
+    assert [(stop["prefix"], stop["kind"]) for stop in stops] == [(prefix, "paused")]
+    assert target.rows("stock resume", "--yes", "--prefix", prefix) == [{"was_stopped": True}]
+
+
 def stock_resume_allows_sales_again(target, name):
     stock, prefix = stock_with_an_order(target, name)
     for primary in target.primaries:  # as if the server had lost this process's latest checks
@@ -423,6 +436,7 @@ ARGUMENTS = {
     "stock order": "order-17 --prefix={NAME}:",
     "stock set": "chair 8 --yes --prefix={NAME}:",
     "stock adjust": "chair 2 --yes --prefix={NAME}:",
+    "stock pause": "--yes --prefix={NAME}:",
     "stock resume": "--yes --prefix={NAME}:",
     "doctor": "",
     "demo": "",
@@ -513,6 +527,7 @@ EFFECTS = [
     Row("stock set", "once", ONE_PRIMARY, partial(stock_change_is_made_once, "stock set", "8")),
     Row("stock set", "file", ONE_PRIMARY, stock_set_loads_a_file),
     Row("stock adjust", "once", ONE_PRIMARY, partial(stock_change_is_made_once, "stock adjust", "-2")),
+    Row("stock pause", "selling", ONE_PRIMARY, stock_pause_stops_the_sales),
     Row("stock resume", "stopped", ONE_PRIMARY, stock_resume_allows_sales_again),
     Row("doctor", "healthy", TARGETS, doctor_examines_each_server),
 ]
@@ -587,6 +602,7 @@ IN_CI = {
     "reset-job-zookeeper-native",
     "stock_ls-items-cluster-native",
     "stock_set-file-sentinel-pure",
+    "stock_pause-selling-cluster-pure",
     "stock_resume-stopped-cluster-native",
     "stock_show-counts-sentinel-native",
     "stock_show-refused-several-native",
