@@ -114,6 +114,10 @@ def test_error_names_the_line_and_the_cause(contents, message):
         counts_in(contents)
 
 
+def test_semicolons_in_every_name_are_no_separator():
+    assert counts_in("chair;oak;red,1\nlamp;tin;red,2\n") == {"chair;oak;red": 1, "lamp;tin;red": 2}
+
+
 @pytest.mark.parametrize("text", ["-2", "-2.0000", "\u22122", "'-2"])
 def test_negative_count_leaves_nothing_on_hand(text):
     [chair, _] = read_count_file(f"chair;{text}\nlamp;1\n".encode()).entries

@@ -83,7 +83,7 @@ def _choose_separator(text: str, is_header: Callable[[Row], bool]) -> str:
             return separator
 
     regular = next((separator for separator, rows in samples.items() if _table_width(rows) > 1), None)
-    if regular and _table_width(samples[regular]) > 2:
+    if regular and _is_wide_table(samples[regular]):
         return regular
 
     # An earlier separator wins even with a lower score, since "chair;12,0" also splits at its comma.
@@ -97,6 +97,11 @@ def _sample(text: str, separator: str) -> list[Row]:
     with suppress(CountFileError):
         rows.extend(islice(_split(text, separator, strict=False), SAMPLE_ROWS))
     return rows
+
+
+def _is_wide_table(rows: list[Row]) -> bool:
+    """Without a number, the separator is a part of each name."""
+    return _table_width(rows) > 2 and any(looks_numeric(cell) for row in rows for cell in row.cells)
 
 
 def _table_width(rows: list[Row]) -> int:
