@@ -13,6 +13,7 @@ from redbolt._cli import stock_stops
 from redbolt._cli.commands import cli
 from redbolt._services.stock import stops
 from redbolt.local import LocalNodes
+from tests.services.stock.helpers import in_new_process
 from tests.support.clients import eventually, raw
 from tests.support.command_line import invoke
 
@@ -35,8 +36,8 @@ def answer(monkeypatch):
     """Run a command as on a terminal, and answer its question."""
     monkeypatch.setattr(stock_commands, "require_terminal", lambda: None)
 
-    def run(url, arguments, reply):
-        return CliRunner().invoke(cli, [*arguments, "--node", url], input=reply, catch_exceptions=False)
+    def run(arguments, reply):
+        return CliRunner().invoke(cli, arguments, input=reply, catch_exceptions=False)
 
     return run
 
@@ -62,7 +63,10 @@ def test_pause_without_a_terminal_needs_yes(valkey, stock):
 
 
 def test_declined_pause_changes_nothing(valkey, stock, answer):
-    assert (answer(valkey.url, ["stock", "pause"], "n\n").exit_code, stock.why_stopped()) == (1, None)
+    assert (answer(["stock", "pause", "--node", valkey.url], "n\n").exit_code, stock.why_stopped()) == (
+        1,
+        None,
+    )
 
 
 def test_pause_with_a_mistyped_prefix_warns(valkey, stock):
@@ -72,7 +76,7 @@ def test_pause_with_a_mistyped_prefix_warns(valkey, stock):
 
 def test_resume_shows_the_reason_before_it_asks(valkey, stock, answer):
     stock.pause()
-    result = answer(valkey.url, ["stock", "resume"], "n\n")
+    result = answer(["stock", "resume", "--node", valkey.url], "n\n")
     assert re.match(r"the sales of 'stock:' are paused\. When .*\nSell 'stock:' on 127", result.stderr)
     assert (result.exit_code, "paused" in stock.why_stopped()) == (1, True)
 
@@ -85,9 +89,8 @@ def test_command_in_the_error_ends_the_stop_after_a_restart(own_node, answer, is
     raw(own_node, "SAVE")
     own_node.kill()
     own_node.start(empty=is_empty)
-    if not is_empty:  # another login has no evidence, like a restarted application
-        raw(own_node, "ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all")
-        stock = redbolt.Stock(own_node.url.replace("//", "//app:secret@"), "my shop:")
+    if not is_empty:
+        stock = in_new_process(lambda: redbolt.Stock(own_node.url, "my shop:"))
     stock.set({"chair": 10})
     with pytest.raises(redbolt.SalesStopped) as refusal:
         stock.reserve({"chair": 1}, id="first")
@@ -95,7 +98,7 @@ def test_command_in_the_error_ends_the_stop_after_a_restart(own_node, answer, is
     assert [stop["kind"] for stop in doctor_on_stock(own_node.url)["stops"]] == [kind]
     assert invoke(own_node.url, "doctor").stdout.endswith("but a stock has stopped its sales\n")
     [command] = re.findall("`redbolt (.*?)`", str(refusal.value))
-    assert answer(own_node.url, shlex.split(command), "y\n").stdout.endswith("sales are resumed\n")
+    assert answer(shlex.split(command), "y\n").stdout.endswith("sales are resumed\n")
     assert stock.take({"chair": 1}) == {"chair": 9}
 
 

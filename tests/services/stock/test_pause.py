@@ -9,6 +9,7 @@ from redbolt._base import events
 from redbolt._services.stock.exactly_once import idle_producer_ids
 from tests.services.stock.helpers import assert_raises
 from tests.support.actors import each_api
+from tests.support.clients import raw
 from tests.support.data_loss import Snapshot
 
 CHAIR = {"chair": 1}
@@ -86,6 +87,16 @@ def test_pause_applies_to_one_prefix(stock, new_worker):
 
     assert "redbolt stock resume --prefix=other:" in other.why_stopped()
     assert stock.take(CHAIR) == {"chair": 8}
+
+
+def test_command_in_the_message_has_no_password(stock, new_worker, valkey, node):
+    raw(node, "ACL", "SETUSER", "clerk", "on", ">secret", "~*", "+@all")
+    clerk = new_worker(node.url.replace("//", "//clerk:secret@"))
+    for each in stock, clerk:
+        each.pause()
+
+    assert f"`redbolt stock resume --node=redis://{valkey.host}:{valkey.port}/0`" in stock.why_stopped()
+    assert "`redbolt stock resume --node=URL`" in clerk.why_stopped()
 
 
 def test_stock_that_opts_out_can_pause_the_others(stock, new_worker):
