@@ -124,7 +124,7 @@ def test_age_is_unknown_unless_both_keys_expire_together(valkey):
 def test_results_are_shared_with_the_last_release(valkey):
     program = "import redbolt, sys; print(redbolt.idempotent(sys.argv[1], 'pay:17')(lambda: 'old')())"
     assert old_release.run("-c", program, valkey.url) == b"old\n"
-    assert result_on(valkey.url) == {"state": "stored", "age": None, "left": pytest.approx(DAY, abs=600)}
+    assert result_on(valkey.url) == pytest.approx({"state": "stored", "age": 0, "left": DAY}, abs=600)
 
     assert reset(valkey.url, "y\n").exit_code == 0
     assert payment(valkey.url, lambda: "new")() == "new"

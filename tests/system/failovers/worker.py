@@ -181,9 +181,7 @@ def work(worker: Worker, descriptors: list[int], foreign: list[int]) -> None:
     log_as(str(worker))
     if worker.role == "newcomer":
         # The guarantee is for workers that hear the same sentinels. A busy machine needs over 20 ms.
-        is_before_0_13 = not hasattr(redbolt._redis, "clients")
-        package = "_clients" if is_before_0_13 else "_redis.clients"
-        importlib.import_module(f"redbolt.{package}.sentinel")._REPLY_GRACE_PERIOD = 2
+        importlib.import_module("redbolt._redis.clients.sentinel")._REPLY_GRACE_PERIOD = 2
     if worker.installed:
         os.environ["REDBOLT_ENGINE"] = worker.engine
         redbolt.compat.install()

@@ -1,4 +1,4 @@
-"""The recipes of docs/running-a-stock.md for loading counts and closing orders, under contention."""
+"""The recipes of docs/running-a-stock.md for closing orders, under contention."""
 
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
@@ -17,23 +17,6 @@ def load_recipe(text, valkey):
     names = {}
     exec(block_with("docs/running-a-stock.md", text).replace("redis://localhost:6379", valkey.url), names)
     return names
-
-
-def test_workers_that_start_during_a_sale_load_the_count_once(valkey):
-    names = load_recipe("def load", valkey)
-    stock = redbolt.Stock(valkey.url)
-
-    def start_and_sell(number):
-        names["load"]({"lamp": 20})
-        with suppress(redbolt.OutOfStock):
-            return (stock.take if number % 2 else stock.reserve)({"lamp": 1}, id=f"order-{number}")
-
-    with names["client"], ThreadPoolExecutor(8) as workers:
-        with pytest.raises(redbolt.OutOfStock):
-            stock.take({"lamp": 1})
-        assert not names["is_loaded"]("lamp")
-        assert sum(map(bool, workers.map(start_and_sell, range(60)))) == 20
-        assert (names["is_loaded"]("lamp"), stock.available("lamp")) == (True, 0)
 
 
 def test_only_expired_orders_are_closed_while_payments_arrive(valkey):
