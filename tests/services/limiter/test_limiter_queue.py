@@ -25,7 +25,7 @@ def new_limiter(valkey):
 class UnlimitedBookingProxy(ServerClock):
     """Removes the script's 1.5 s limit on booking ahead, so that a booking stays pending during a test."""
 
-    def _with_clock(self, arguments):
+    def _edited(self, arguments):
         if arguments[0].upper() == b"EVALSHA":
             # An unknown digest makes the client send the source.
             return arguments[0], b"0" * 40, *arguments[2:]

@@ -60,9 +60,9 @@ class CountingClock(ServerClock):
 
     scripts = 0
 
-    def _with_clock(self, arguments):
+    def _edited(self, arguments):
         self.scripts += arguments[0].upper() in (b"EVAL", b"EVALSHA")
-        return super()._with_clock(arguments)
+        return super()._edited(arguments)
 
 
 class ModelChecker:
