@@ -49,7 +49,7 @@ CASES = [
 # The public classes and functions that need no row.
 NEVER_WAIT = {
     *("Admission", "Count", "EngineChoice", "Field", "Grant", "Holder", "Lease", "Member", "Node", "Order"),
-    *("Transaction", "close", "engine", "observe", "stats"),
+    *("Differences", "Transaction", "close", "engine", "observe", "stats"),
     "Lost",  # waits for the loss of a lease, without requests
     "connect",  # creates locks of the other types
 }
