@@ -56,3 +56,21 @@ def test_refused_attempts_stop_waiting_for_a_dead_replica(primary, replica, sema
     with primary.expect_no_wait():
         assert not lock.acquire(blocking=False)
         assert lock.locked()
+
+
+def test_failed_wait_of_a_refused_attempt_does_not_shorten_a_later_wait(
+    primary, replica, semaphore, new, clock
+):
+    primary.ask("SET", "name", "another holder")
+    lock = new("Lock", "name", LEASE)
+    primary.proxy.ignores_watcher = True  # its next count would end the stall
+    replica.hold()
+    primary.proxy.packets.clear()
+    assert not lock.acquire(blocking=False)
+    assert lock.locked()  # its reply follows that of the attempt's WAIT
+    assert primary.proxy.waits == [1]
+    replica.resume()
+
+    clock(2.1)
+    with primary.expect_wait(replica):
+        semaphore.release()
