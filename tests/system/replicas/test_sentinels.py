@@ -281,3 +281,20 @@ def test_rejected_attempt_is_resent_to_a_new_primary_that_is_known_to_lack_repli
     assert attempt.acquire()
     assert attempt.is_held_on(replica.server)
     attempt.release()
+
+
+@pytest.mark.slow
+def test_watcher_leaves_a_silent_primary_once_it_is_replaced(primary, replica, sentinels, new, clock):
+    def counts():
+        return raw(replica.server, "INFO", "commandstats").get("cmdstat_eval", {}).get("calls", 0)
+
+    use(new("Lock", "name", LEASE, url=sentinels.url))
+    sentinels.wait_for_listeners()
+    primary.proxy.ignores_watcher = True
+    primary.proxy.watcher_commands.clear()
+    clock(1)
+    eventually(lambda: primary.proxy.watcher_commands)
+
+    before = counts()
+    sentinels.promote(replica)
+    eventually(lambda: counts() > before, what="the watcher counts on the new primary")
