@@ -18,15 +18,17 @@ class ScriptedEngine:
     Attributes:
         counts: the time of each count, and the offset that it requires of a replica.
         lookups: when the sentinels were asked.
+        pauses: for the time of a count, how long the primary delays its answer.
     """
 
     kind = "pure"
 
-    def __init__(self, missing_since_ms, has_sentinels):
+    def __init__(self, missing_since_ms, has_sentinels, pauses):
         self.nodes = (SimpleNamespace(discovery=SimpleNamespace(vouched_ns=[0]) if has_sentinels else None),)
         self.now_ms = START_MS
         self.counts = {}
         self.lookups = []
+        self.pauses = dict(pauses)
         self.watcher = 0
         self._missing_since_ms = missing_since_ms
 
@@ -46,6 +48,7 @@ class ScriptedEngine:
 
     def run_query(self, watcher, query):
         self.counts[self.now_ms] = int(query.arguments[1])
+        self.now_ms += self.pauses.get(self.now_ms, 0)
         return SimpleNamespace(outcomes=lambda: [(YES, f"1001 {self.now_ms}")])
 
     def refresh_addresses(self):
@@ -65,8 +68,8 @@ class ScriptedEngine:
 def run_watcher(monkeypatch):
     """Run a watcher in this thread until `END_MS`, and return its engine."""
 
-    def run_watcher(missing_since_ms=0, has_sentinels=False):
-        engine = ScriptedEngine(missing_since_ms, has_sentinels)
+    def run_watcher(missing_since_ms=0, has_sentinels=False, pauses=()):
+        engine = ScriptedEngine(missing_since_ms, has_sentinels, pauses)
         with monkeypatch.context() as patch:
             patch.setattr(replica_watcher, "now_ns", lambda: engine.now_ms * MS)
             watcher = replica_watcher._Watcher(engine, b"name")
@@ -101,3 +104,8 @@ def test_sentinels_are_asked_as_soon_as_their_answer_permits_a_drop(run_watcher)
 def test_extra_counts_do_not_shorten_the_time_that_a_replica_has_to_confirm(run_watcher):
     counts = run_watcher(missing_since_ms=11_400, has_sentinels=True).counts
     assert min(asked_ms - offset for asked_ms, offset in counts.items()) == 2000
+
+
+def test_pause_of_the_primary_does_not_shorten_the_time_that_a_replica_has_to_confirm(run_watcher):
+    counts = run_watcher(pauses={12_000: 2300}).counts
+    assert min(asked_ms - offset for asked_ms, offset in counts.items()) >= 2000
