@@ -64,12 +64,12 @@ def test_failed_wait_of_a_refused_attempt_does_not_shorten_a_later_wait(
     primary.ask("SET", "name", "another holder")
     lock = new("Lock", "name", LEASE)
     primary.proxy.ignores_watcher = True  # its next count would end the stall
-    replica.hold()
+    primary.proxy.distance = 1
     primary.proxy.packets.clear()
     assert not lock.acquire(blocking=False)
     assert lock.locked()  # its reply follows that of the attempt's WAIT
     assert primary.proxy.waits == [1]
-    replica.resume()
+    primary.proxy.distance = 0
 
     clock(2.1)
     with primary.expect_wait(replica):
