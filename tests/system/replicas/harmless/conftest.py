@@ -4,13 +4,13 @@ import pytest
 
 from redbolt.local import LocalNodes
 from tests.support.replicas import SERVER_OPTIONS
-from tests.system.replicas.calls import LEASE
-from tests.system.replicas.harmless.watched import NO_INFO, REPLICA, Watched, use
+from tests.system.replicas.calls import LEASE, use
+from tests.system.replicas.harmless.watched import NO_INFO, REPLICA, Watched
 
 
 @pytest.fixture(scope="module")
-def _three_servers(server):
-    """Each kind of server, since they allow different commands in scripts."""
+def each_kind_of_server(server):
+    """For the `_three_servers` of a module that depends on which commands a script may run."""
     with LocalNodes(3, server=server, config=SERVER_OPTIONS) as servers:
         yield servers
 

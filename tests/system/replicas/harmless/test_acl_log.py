@@ -6,11 +6,19 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients import eventually
-from tests.system.replicas.calls import LEASE
-from tests.system.replicas.harmless.watched import only_with_info, only_without_info, use, watcher_threads
+from tests.support.replicas import watcher_threads
+from tests.system.replicas.calls import LEASE, use
+from tests.system.replicas.harmless.watched import only_threads, only_with_info, only_without_info
+
+pytestmark = only_threads
 
 PAGE = (Path(__file__).parents[4] / "docs" / "permissions.md").read_text()
 OPTIONAL_COMMANDS = {"delifeq", "delex"}
+
+
+@pytest.fixture(scope="module")
+def _three_servers(each_kind_of_server):
+    return each_kind_of_server
 
 
 @pytest.fixture
@@ -41,23 +49,23 @@ def test_documented_user_without_a_replica_gets_no_watcher_and_no_refusal(primar
 
 
 @only_with_info
-def test_documented_user_with_a_replica_gets_no_refusal(primary, watched, use_as):
+def test_documented_user_with_a_replica_gets_no_refusal(primary, watched, use_as, clock):
     use_as(documented_rules())
-    watched.let_watcher_ask()
+    primary.pass_time(clock, 3)
     assert refusals(primary) == set()
 
 
 @only_without_info
-def test_documented_user_without_info_gets_no_refusal(primary, watched, use_as):
+def test_documented_user_without_info_gets_no_refusal(primary, watched, use_as, clock):
     use_as(f"{documented_rules()} -info")
-    watched.let_watcher_ask(5)
+    primary.pass_time(clock, 3)
     assert refusals(primary) == set()
 
 
 @only_without_info
-def test_user_without_info_and_channels_gets_no_refusal(primary, watched, use_as):
+def test_user_without_info_and_channels_gets_no_refusal(primary, watched, use_as, clock):
     use_as("on >secret ~* resetchannels +@all -@dangerous")
-    watched.let_watcher_ask(5)
+    primary.pass_time(clock, 3)
     assert refusals(primary) == set()
 
 

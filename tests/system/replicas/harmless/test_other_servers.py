@@ -8,13 +8,15 @@ import pytest
 import redbolt
 from redbolt.local import LocalCluster
 from tests.support.clients import eventually, raw
+from tests.support.replicas import watcher_threads
 from tests.support.twemproxy import sharding_proxy
-from tests.system.replicas.calls import LEASE
-from tests.system.replicas.harmless.watched import use, watcher_threads
+from tests.system.replicas.calls import LEASE, use
+from tests.system.replicas.harmless.watched import only_threads
 
 KEY = "b"  # its slot is on the first primary
 
 
+@only_threads
 @pytest.mark.optional
 def test_twemproxy_without_a_replica_gets_no_watcher(primary, new, tmp_path, caplog):
     with sharding_proxy([primary.server], tmp_path) as url:

@@ -10,12 +10,13 @@ import pytest
 
 from tests.support.clients import client_list, eventually
 from tests.support.programs import expect, finish, send_line
-from tests.support.replicas import is_count, replication_info
+from tests.support.replicas import watchers_sleep
 
 REPLICA = "replica"
 NO_INFO = "no INFO"
 only_with_info = pytest.mark.parametrize("reason", [REPLICA])
 only_without_info = pytest.mark.parametrize("reason", [NO_INFO])
+only_threads = pytest.mark.parametrize("api", ["threads"])
 
 _PRELUDE = """
 import os, sys
@@ -33,20 +34,6 @@ def wait_for_watcher():
 """
 
 
-def use(lock):
-    assert lock.acquire(blocking=False)
-    lock.release()
-
-
-def watcher_threads():
-    return [thread for thread in threading.enumerate() if thread.name == "redbolt-replicas"]
-
-
-def is_query(argv):
-    """Whether this command begins a request of the watcher. Only its count has an offset as argument."""
-    return argv == [b"WAIT", b"0", b"0"] or (is_count(argv) and len(argv) > 3 + int(argv[2]))
-
-
 class Watched:
     """A `Primary` with a replica, or whose users lack INFO.
 
@@ -57,7 +44,8 @@ class Watched:
     def __init__(self, primary, reason, clock):
         self._primary = primary
         self._clock = clock
-        self._replica = primary.add_replica() if reason == REPLICA else None
+        if reason == REPLICA:
+            primary.add_replica()
         self._rules = ["~*", "&*", "+@all", *(["-@dangerous"] if reason == NO_INFO else [])]
         self.url = self.add_user("app")
 
@@ -74,46 +62,19 @@ class Watched:
         """The connections of the users that were added."""
         return [each for each in client_list(self._primary.server) if each["user"].startswith("app")]
 
-    def queries(self):
-        """How many requests the watchers have sent."""
-        return sum(map(is_query, self._primary.proxy.commands))
-
-    def next_query(self):
-        """Move the clock by a second, and wait until a watcher asks."""
-        before = self.queries()
-        self._clock(1)
-        eventually(lambda: self.queries() > before, what="the watcher asks")
-
-    def let_watcher_ask(self, times=4):
-        """Repeat `next_query`. A replica confirms only once in a real second, so ask it each time."""
-        for _ in range(times):
-            if self._replica is not None:
-                self._await_confirmation()
-            self.next_query()
-
     def pause_in_query(self):
         """Pause the server just before it gets a request of the watcher."""
-        proxy = self._primary.proxy
         is_paused = threading.Event()
 
-        def pause_at(argv):
-            if is_query(argv) and not is_paused.is_set():
+        def pause_once(argv):
+            if not is_paused.is_set():
                 self._primary.server.pause()
                 is_paused.set()
 
-        proxy.on_command = pause_at
-        proxy.on_wait = lambda: any(map(pause_at, proxy.packets[-1]))
+        eventually(watchers_sleep)
+        self._primary.proxy.on_watcher_command = pause_once
         self._clock(1)
         eventually(is_paused.is_set, what="the watcher asks")
-
-    def _await_confirmation(self):
-        offset = replication_info(self._primary.server)["master_repl_offset"]
-
-        def has_confirmed():
-            self._primary.ask("WAIT", 2, 1)
-            return self._replica.state()["offset"] >= offset
-
-        eventually(has_confirmed, what="the replica confirms")
 
     @contextmanager
     def program(self, code, first="", url=None):
@@ -128,7 +89,7 @@ class Watched:
         with subprocess.Popen(argv, text=True, **pipes) as process:
             try:
                 expect(process, "ready")
-                eventually(self.queries, what="the watcher asks")
+                eventually(lambda: self._primary.proxy.watcher_commands, what="the watcher asks")
                 yield process
             finally:
                 process.kill()
