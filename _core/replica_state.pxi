@@ -41,6 +41,8 @@ cdef void note_own_count(
     if version != node.replicas_version or is_raised:
         note_count(node, version, asked_ns, synced, prompt, CANNOT_LOWER)
         node.is_guess = number < 0
+    elif prompt >= node.replicas:
+        forget_old_miss(node)
 
     node.next_count_ns = rb_now_ns() + (RETEST_NS if number == COUNT_UNKNOWN else COUNT_INTERVAL_NS)
     cdef bint is_lone = not number and not node.replicas and node.vouched_ns == NULL
@@ -63,10 +65,15 @@ cdef void note_count(
         pass
     elif prompt >= node.replicas:
         node.replicas = prompt
-        if now > node.missed_ns + COUNT_INTERVAL_NS:
-            node.missing_since_ns = 0
+        forget_old_miss(node)
     elif left_ns != CANNOT_LOWER:  # a replica that is listed but does not keep up has had its two seconds
         note_miss(node, prompt, max(now - STALL_NS, left_ns, node.confirmed_ns))
+
+
+cdef void forget_old_miss(NodeState* node) noexcept nogil:
+    """End the stall after a full count, unless a WAIT has just missed a replica."""
+    if rb_now_ns() > node.missed_ns + COUNT_INTERVAL_NS:
+        node.missing_since_ns = 0
 
 
 cdef void settle_count(NodeState* node, int synced, int prompt) noexcept nogil:

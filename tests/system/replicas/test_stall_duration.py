@@ -34,6 +34,17 @@ def test_earlier_lag_does_not_shorten_the_wait_for_an_online_replica(primary, re
         semaphore.release()
 
 
+def test_earlier_lag_does_not_shorten_the_wait_if_the_watcher_has_not_counted_since(
+    primary, replica, semaphore, clock
+):
+    """A fork ends the watcher, for example."""
+    primary.proxy.ignores_watcher = True
+    lag_briefly(primary, replica, semaphore)
+    clock(3.1)
+    with primary.expect_wait(replica):
+        semaphore.release()
+
+
 def test_lag_of_five_minutes_ago_does_not_shorten_the_wait_for_a_dead_replica(
     primary, replica, semaphore, clock
 ):

@@ -70,6 +70,8 @@ class ReplicaState:
         if version != self.version or is_raised:
             self.note_count(version, asked_ns, synced, prompt, NEVER)
             self.is_guess = number < 0
+        elif prompt >= self.count:
+            self._forget_old_miss()
 
         interval_ns = rules.RETEST_NS if number == rules.UNKNOWN else rules.COUNT_INTERVAL_NS
         self.count_next_at(now_ns() + interval_ns)
@@ -89,10 +91,14 @@ class ReplicaState:
             pass
         elif prompt >= self.count:
             self._set_count(prompt)
-            if now > self.missed_ns + rules.COUNT_INTERVAL_NS:
-                self.missing_since_ns = 0
+            self._forget_old_miss()
         elif left_ns != NEVER:  # a replica that is listed but does not keep up has had its two seconds
             self._note_miss(prompt, max(now - rules.STALL_NS, left_ns, self._confirmed_ns))
+
+    def _forget_old_miss(self) -> None:
+        """End the stall after a full count, unless a WAIT has just missed a replica."""
+        if now_ns() > self.missed_ns + rules.COUNT_INTERVAL_NS:
+            self.missing_since_ns = 0
 
     def _settle(self, synced: int, prompt: int) -> None:
         """Set the first count of an address."""
