@@ -23,7 +23,10 @@ _OTHER_COUNT_HEADING: Final = re.compile(
     r"|(new|current|actual|physical|free) (count|quantity|qty|stock))\b"
 )
 _SOLD_GOODS_HEADING: Final = re.compile(r"\b(committed|allocated)\b")
-_FLAG_OR_DATE_HEADING: Final = re.compile(r"^is |\?$|\b(for order|online|date|days|from|since|until)\b")
+# A flag, a date, a person or an amount of money.
+_NO_QUANTITY_HEADING: Final = re.compile(
+    r"^is |\?$|\b(for order|online|date|days|from|since|until|last counted$|counted by|value|cost|price)\b"
+)
 
 
 class Headings(NamedTuple):
@@ -118,7 +121,7 @@ def _refuse_second_quantity(header: Row, rows: Sequence[Row], layout: Layout) ->
 
 
 def _contradicts_counts(heading: str, column: int, rows: Sequence[Row], layout: Layout) -> bool:
-    if _FLAG_OR_DATE_HEADING.search(heading):
+    if _NO_QUANTITY_HEADING.search(heading):
         return False
     if _SOLD_GOODS_HEADING.search(heading):
         return any(_is_other_number(row.cell(column), "0") for row in rows)
