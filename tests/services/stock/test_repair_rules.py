@@ -192,6 +192,21 @@ def test_payment_during_a_repair_is_kept(stock, new_worker, valkey, monkeypatch)
     assert stock.counts(["seat"])["seat"] == (-1, 0)
 
 
+def test_unlisted_cart_that_is_paid_after_the_scan_stays_sold(stock, valkey, monkeypatch):
+    stock.reserve(SEAT, id="unlisted")
+    webhook = redbolt.Stock(valkey.url, node_timeout=5)
+    read_server = repair._read_server
+
+    def pay_and_read(*arguments):
+        webhook.confirm("unlisted")
+        return read_server(*arguments)
+
+    monkeypatch.setattr(repair, "_read_server", pay_and_read)
+
+    assert repaired(stock, [], {"seat": 2}).unrecorded == ["unlisted"]
+    assert stock.counts(["seat"])["seat"] == (1, 0)
+
+
 # ---- what it refuses ----
 
 
