@@ -259,6 +259,20 @@ def test_resume_refuses_a_repair_that_a_second_crash_has_undone(stock, new_worke
     assert stock.take(SEAT) == {"seat": 0}
 
 
+def test_worker_that_notices_evictions_late_undoes_no_repair(new_worker, quick_pause, node):
+    worker = new_worker(node.url)
+    worker.add({"seat": 2})
+    operator = new_worker(node.url)
+    with evicting(node):
+        raw(node, "FLUSHALL")
+        operator.pause()
+    operator.repair([], {"seat": 2})
+    assert_raises(SalesStopped, worker.take, SEAT)
+
+    assert operator.resume() is True
+    assert worker.take(SEAT) == {"seat": 1}
+
+
 def test_flushall_undoes_no_repair(stock, valkey):
     stock.pause()
     stock.repair([order(1)], {"seat": 1})
