@@ -7,11 +7,11 @@ import pytest
 
 import redbolt
 from redbolt import Differences, OrderEnded, OutOfStock, OverLimit, SalesStopped, SetupError
-from redbolt._services.stock import repair
+from redbolt._services.stock import reads, repair
 from tests.services.stock.helpers import assert_raises, dump_keys, expire
 from tests.support.actors import each_api
 from tests.support.clients import raw
-from tests.support.data_loss import Snapshot, evicting
+from tests.support.data_loss import Snapshot, crash, evicting
 from tests.support.round_trips import Network
 
 SEAT = {"seat": 1}
@@ -94,6 +94,27 @@ def test_sale_that_may_be_too_old_to_be_listed_is_not_subtracted_again(stock, va
     raw(valkey, "EXPIRE", "redbolt_stock:{stock:}:order:old", 3600)
 
     assert stock.repair([], {"seat": 1}, dry_run=True) == NOTHING
+
+
+def test_scan_begins_again_on_another_server(new_worker, quick_pause, durable, monkeypatch):
+    stock = new_worker(durable.url)
+    stock.add({"seat": 50})
+    for id in range(50):
+        stock.take(SEAT, id=id)
+    raw(durable, "EVAL", "for i = 1, 12000 do redis.call('set', i, '') end", 0)
+    read = reads.read
+    scripts = []
+
+    def read_after_a_crash(engine, profile, what, request):
+        scripts.append(what)
+        if scripts == ["ids", "ids"]:
+            raw(durable, "SAVE")
+            crash(durable)
+        return read(engine, profile, what, request)
+
+    monkeypatch.setattr(reads, "read", read_after_a_crash)
+
+    assert len(repaired(stock, [], {"seat": 50}).unrecorded) == 50
 
 
 def test_user_without_scan_is_told_what_a_repair_misses(new_worker, quick_pause, node, caplog):
