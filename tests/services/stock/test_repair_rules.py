@@ -280,6 +280,22 @@ def test_resume_refuses_a_repair_that_a_second_crash_has_undone(stock, new_worke
     assert stock.take(SEAT) == {"seat": 0}
 
 
+def test_worker_from_before_two_empty_restarts_hides_no_undone_repair(new_worker, quick_pause, node):
+    worker = new_worker(node.url)
+    worker.resume()
+    worker.add({"seat": 2})
+    crash(node)
+    operator = new_worker(node.url)
+    operator.pause()
+    operator.repair([order(1)], {"seat": 1})
+    crash(node)
+    assert_raises(SalesStopped, worker.take, SEAT)
+
+    assert "lost a part of the repair" in str(assert_raises(SalesStopped, operator.resume))
+    repaired(operator, [order(1)], {"seat": 1})
+    assert worker.take(SEAT) == {"seat": 0}
+
+
 def test_worker_that_notices_evictions_late_undoes_no_repair(new_worker, quick_pause, node):
     worker = new_worker(node.url)
     worker.add({"seat": 2})
