@@ -172,13 +172,14 @@ def test_sale_before_reset_limits_does_not_count_against_a_cart(stock, customer)
     assert repaired(stock, orders, {"seat": 1}) == NOTHING
 
 
-def test_expired_cart_is_revived_only_by_a_later_end(stock):
-    for id in "abandoned", "extended":
+def test_expired_cart_is_revived_unless_the_shop_knows_its_end(stock):
+    for id in "abandoned", "paid in time":
         stock.reserve(SEAT, id=id)
-    expire(stock, "abandoned", "extended")
+    expire(stock, "abandoned", "paid in time")
 
-    orders = [order("abandoned", "reserved"), order("extended", "reserved", until=in_minutes(5))]
-    assert repaired(stock, orders, {"seat": 2}).orders == ["extended"]
+    orders = [order("abandoned", "reserved", until=in_minutes(-5)), order("paid in time", "reserved")]
+    assert repaired(stock, orders, {"seat": 2}).orders == ["paid in time"]
+    stock.confirm("paid in time")
 
 
 def test_ordered_item_that_is_not_on_hand_counts_as_zero_and_others_stay(stock):

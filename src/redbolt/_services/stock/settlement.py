@@ -99,6 +99,8 @@ def _merged(order: Entry, stored: Entry, now: int) -> Entry:
     if order.state == "expired":
         return replace(order, until=min(order.until or now, now))
 
-    until = max(order.until, stored.until) or now + _DEFAULT_TTL_MS
+    # A cart that has expired during the stop may have been paid in time, and its webhook refused.
+    held_until = stored.until if stored.state == "reserved" else 0
+    until = max(order.until, held_until) or now + _DEFAULT_TTL_MS
     limit = (order.limit or stored.limit) if order.customer else 0
     return replace(order, state="reserved" if until > now else "expired", until=until, limit=limit)
