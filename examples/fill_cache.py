@@ -10,7 +10,7 @@ from redbolt.local import LocalNodes
 def main(url: str) -> None:
     database, queries = {"chair": 49}, []
 
-    @redbolt.idempotent(url, "price:{article}", keep="5m")
+    @redbolt.idempotent(url, "price:{article}", keep="5m", fail_on_data_loss=False)
     def price(article: str) -> int:
         queries.append(article)
         time.sleep(0.1)

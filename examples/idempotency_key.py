@@ -23,7 +23,7 @@ class Payment(BaseModel):
 @redbolt.idempotent(lambda: app.state.redis, "pay:{account}:{key}", fingerprint=True, blocking_timeout=10)
 async def charge(account: int, key: str, payment: Payment) -> dict[str, int]:
     # Call the payment provider here. Pass it the idempotency key too, so that a retry cannot charge twice if
-    # this process dies before the result is stored.
+    # this function raises after the charge.
     await asyncio.sleep(0.1)
     charges.append(payment.cents)
     return {"charge": len(charges)}

@@ -1,6 +1,7 @@
 """`redbolt who` shows the state of an idempotent function's result, and `redbolt reset` forgets it."""
 
 import json
+import os
 import pickle
 import sys
 from contextlib import suppress
@@ -205,3 +206,20 @@ def test_key_patterns_of_an_idempotent_function_suffice(valkey):
         assert result_on(url) is None
     finally:
         raw(valkey, "ACL", "DELUSER", "clerk")
+
+
+def test_unfinished_run_is_shown_and_can_be_reset(valkey):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with suppress(KeyboardInterrupt):
+        payment(valkey.url, interrupt)()
+    raw(valkey, "EXPIRE", KEEP_KEY, DAY - HOUR)
+
+    result = result_on(valkey.url)
+    assert result.pop("started_by").startswith(f"process {os.getpid()} on ")
+    assert result == pytest.approx({"state": "unfinished", "age": HOUR, "left": DAY - HOUR}, abs=600)
+    assert "free; unfinished run, 1:0" in invoke(valkey.url, "who", "pay:17").stdout
+
+    assert reset(valkey.url, "y\n").exit_code == 0
+    assert payment(valkey.url)() == SECRET

@@ -132,7 +132,7 @@ def test_only_a_successful_exit_prevents_a_second_run(decorate_job, valkey, end,
         assert retry() == "ran again"
 
 
-def test_exit_whose_record_is_refused_logs_that_a_retry_runs_again(valkey, caplog):
+def test_exit_whose_record_is_refused_is_logged(valkey, caplog):
     @redbolt.idempotent(valkey.url, "pay")
     def pay():
         raw(valkey, "RPUSH", "redbolt_result:{pay}", "other data")
@@ -140,7 +140,7 @@ def test_exit_whose_record_is_refused_logs_that_a_retry_runs_again(valkey, caplo
 
     with pytest.raises(SystemExit):
         pay()
-    assert "has run, but a retry may run it again" in caplog.text
+    assert "has run, but its result may not be stored" in caplog.text
 
 
 @pytest.mark.slow

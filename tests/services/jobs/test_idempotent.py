@@ -17,7 +17,7 @@ from pydantic import Field, create_model
 
 import redbolt
 import redbolt.asyncio
-from redbolt import FingerprintMismatch, LockError, LockLost, LockTimeout, ResultUnavailable, TransactionError
+from redbolt import FingerprintMismatch, LockError, LockTimeout, ResultUnavailable, TransactionError
 from redbolt._services.idempotent import reads
 from redbolt._services.idempotent.records import MAX_NAME_BYTES, MAX_RESULT_BYTES
 from redbolt.local import LocalCluster, LocalSentinels, isolated_locks
@@ -112,16 +112,8 @@ def test_next_caller_runs_the_function_if_the_first_call_raised(make_idempotent)
     assert make_idempotent(blocking=False)() == 1
 
 
-def test_a_holder_that_lost_its_lease_stores_nothing(make_idempotent, valkey):
-    with pytest.raises(LockLost, match=r"The function has run.* a retry runs it again") as caught:
-        make_idempotent(lambda _: raw(valkey, "DEL", "pay:17"))()
-    assert "nothing was written" not in str(caught.value)
-    assert caught.value.result == 1
-    assert raw(valkey, "GET", RECORD_KEY) is None
-
-
 def test_error_of_a_refused_result_says_that_the_function_has_run(make_idempotent, valkey):
-    with pytest.raises(TransactionError, match=r"The function has run.* a retry runs it again"):
+    with pytest.raises(TransactionError, match="The function has run"):
         make_idempotent(lambda _: raw(valkey, "RPUSH", RECORD_KEY, "other data"))()
 
 
@@ -303,14 +295,6 @@ def test_concurrent_processes_threads_and_tasks_share_one_run(engine_kind, valke
         for child in children:
             lines = child.communicate(timeout=60 * SLACK)[0].splitlines()
             assert list(map(json.loads, lines)) == [[number] * 4 for number in range(1, 21)]
-
-
-@pytest.mark.slow
-def test_next_caller_runs_the_function_if_the_first_process_was_killed(make_idempotent, valkey):
-    code = f"import os, redbolt; redbolt.idempotent({valkey.url!r}, 'pay:17')(os.kill)(os.getpid(), 9)"
-    assert subprocess.run([sys.executable, "-c", code]).returncode == -9
-    assert raw(valkey, "PEXPIRE", "pay:17", 100)  # expire the killed process's lock early
-    assert make_idempotent()() == 1
 
 
 @pytest.mark.slow

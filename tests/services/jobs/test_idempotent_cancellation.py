@@ -540,7 +540,7 @@ async def test_cancelled_caller_logs_that_no_result_was_stored(idempotent, provi
     await asyncio.wait([task])
 
     assert task.cancelled()
-    assert "has run, but a retry may run it again" in caplog.text
+    assert "has run, but its result may not be stored" in caplog.text
 
 
 @pytest.mark.heavy

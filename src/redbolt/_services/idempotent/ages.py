@@ -2,6 +2,7 @@
 
 A record has no room for a timestamp that 0.12.1 would skip. So a second key holds ``keep`` in milliseconds,
 and expires together with the record. The age is ``keep`` minus the time to live, all on the server's clock.
+Until there is a record, the key holds the run's note; see `redbolt._services.idempotent.notes`.
 """
 
 from __future__ import annotations
@@ -37,9 +38,8 @@ def set_record(tx: BlockTransaction[bytes], key: bytes, record: bytes, keep: flo
 
 
 def delete_record(tx: BlockTransaction[bytes], key: bytes) -> None:
-    """Delete the record of the lock ``key``. The transaction's first result tells whether it existed."""
-    tx.run("DEL", record_key(key))
-    del tx[keep_key(key)]
+    """Delete the record or note of the lock ``key``. The transaction's first result tells if one existed."""
+    tx.run("DEL", record_key(key), keep_key(key))
 
 
 def age_from(keep: bytes | None, keep_ttl_ms: int, record_ttl_ms: int) -> float | None:

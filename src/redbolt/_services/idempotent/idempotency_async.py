@@ -7,7 +7,7 @@ from typing import Unpack
 from redbolt._base.signatures import lists_options
 from redbolt._locks.redis.base.base import LockBase
 from redbolt._services.keywords import IdempotentKeywords
-lazy from redbolt._services.idempotent.records import record_key
+lazy from redbolt._services.idempotent.ages import delete_record
 lazy from redbolt._services.idempotent.runs import Server, lock_maker
 
 __all__ = ["forget_result"]
@@ -18,5 +18,5 @@ async def forget_result(client: Server, name: str | bytes, **options: Unpack[Ide
     """Delete the result of an idempotent function; see `redbolt.forget_result`."""
     lock = lock_maker(client, options, for_tasks=True)(name)
     async with lock.transaction(decode=False) as tx:
-        tx.run("DEL", record_key(lock._server_key))
+        delete_record(tx, lock._server_key)
     return bool(tx.results[0])

@@ -1,6 +1,7 @@
-"""The records that stand in for a result until a database transaction commits, and after its rollback.
+"""The records that stand in for a result: until a database transaction commits, after its rollback, and after
+an interrupted run.
 
-Both have the kind ``error``, so a release that does not know them raises `ResultUnavailable`.
+All have the kind ``error``, so a release that does not know them raises `ResultUnavailable`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from redbolt._services.idempotent.records import without_result
 __all__ = [
     "WITHOUT_RESULT",
     "RecordState",
+    "interrupted_record",
+    "is_of_interrupted_run",
     "placeholder_for",
     "rolled_back_record_for",
     "state_of",
@@ -27,6 +30,7 @@ WITHOUT_RESULT: Final = b"error:"
 
 _WITHHELD_REASON: Final = "is withheld, because its database transaction has not committed (since {} ns)"
 _ROLLED_BACK_REASON: Final = "is void, because its database transaction was rolled back"
+_INTERRUPTED_REASON: Final = "is unknown, because the function ended with "
 _PLACEHOLDER: Final = re.compile(rb"error:[^:]*:is withheld, .*\(since (\d+) ns\)")
 
 
@@ -55,6 +59,18 @@ def placeholder_for(record: bytes) -> bytes:
 def rolled_back_record_for(record: bytes) -> bytes:
     """Return what is stored instead of a record after a rollback."""
     return without_result(_fingerprint_of(record), _ROLLED_BACK_REASON)
+
+
+def interrupted_record(fingerprint: bytes, error: BaseException) -> bytes:
+    """Return the record of a run that a cancellation or an exit has ended."""
+    return without_result(fingerprint, _INTERRUPTED_REASON + type(error).__name__)
+
+
+def is_of_interrupted_run(record: bytes) -> bool:
+    """Return whether a record comes from `interrupted_record`."""
+    return record.startswith(WITHOUT_RESULT) and record.split(b":", 2)[2].startswith(
+        _INTERRUPTED_REASON.encode()
+    )
 
 
 def _fingerprint_of(record: bytes) -> bytes:

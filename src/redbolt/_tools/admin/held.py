@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from redbolt._base.arguments import format_seconds
 from redbolt._base.tokens import read_client_id, read_label
@@ -38,15 +38,18 @@ class Result(TypedDict):
 
     Attributes:
         state: "stored" if callers get the result; "withheld" if it waits for a database transaction to
-            commit; "unknown" if the function has run, but callers get `ResultUnavailable`.
+            commit; "unknown" if the function has run, but callers get `ResultUnavailable`;
+            "unfinished" if a run has begun and not ended, as after its process was killed.
         age: seconds since the result got this state. None if that is not recorded, as for a result that
             0.12.1 has stored.
         left: seconds until the result expires and the function can run again; None if it never expires.
+        started_by: the process that began an unfinished run.
     """
 
-    state: Literal["stored", "withheld", "unknown"]
+    state: Literal["stored", "withheld", "unknown", "unfinished"]
     age: float | None
     left: float | None
+    started_by: NotRequired[str]
 
 
 @dataclass
@@ -152,7 +155,9 @@ def result_text(result: Result) -> str:
     """Describe a result, as in "stored result, 0:05:00 old, expires in 23:55:00"."""
     age = "age not recorded" if result["age"] is None else f"{_clock_text(result['age'])} old"
     expiry = "never expires" if result["left"] is None else f"expires in {_clock_text(result['left'])}"
-    return f"{result['state']} result, {age}, {expiry}"
+    what = "unfinished run" if result["state"] == "unfinished" else f"{result['state']} result"
+    origin = f", started by {result['started_by']}" if "started_by" in result else ""
+    return f"{what}, {age}, {expiry}{origin}"
 
 
 def _clock_text(seconds: float) -> str:

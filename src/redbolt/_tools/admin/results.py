@@ -11,6 +11,7 @@ from redbolt._locks.redis.types.lock import Lock
 from redbolt._tools.admin.held import Result
 from redbolt._tools.admin.servers import run_pipeline, server_for
 lazy from redbolt._services.idempotent.ages import EXPIRY_TOLERANCE, age_from, delete_record, keep_key
+lazy from redbolt._services.idempotent.notes import parse_note
 lazy from redbolt._services.idempotent.placeholders import state_of
 lazy from redbolt._services.idempotent.records import MAX_NAME_BYTES, record_key
 
@@ -50,10 +51,24 @@ def read_result(client: Any, key: bytes) -> Result | None:
     except redis.exceptions.NoPermissionError, redis.exceptions.MovedError:
         return None
     if not head or ttl_ms == _PTTL_NO_KEY:
-        return None
+        return _read_note(client, key)
     return Result(
         state=state_of(head), age=_read_age(client, key), left=None if ttl_ms < 0 else ttl_ms / 1000
     )
+
+
+def _read_note(client: Any, key: bytes) -> Result | None:
+    try:
+        note, ttl_ms = run_pipeline(client, [("GET", keep_key(key)), ("PTTL", keep_key(key))])
+    except redis.ResponseError:  # the user is not permitted to read the key, or its slot is moving
+        return None
+    noted = parse_note(note)
+    if noted is None or ttl_ms < 0:
+        return None
+    result = Result(state="unfinished", age=max(0, noted.keep_ms - ttl_ms) / 1000, left=ttl_ms / 1000)
+    if origin := noted.origin:
+        result["started_by"] = origin
+    return result
 
 
 def _read_age(client: Any, key: bytes) -> float | None:

@@ -67,11 +67,21 @@ class TransactionCall:
         acquire_all: acquires the locks of a `MultiLock`, or raises; None for one lock.
         items: the items to read at the start. This dict and `string_items` may be shared with other calls.
         string_items: maps each key that the caller passed to the GET command that reads it.
-        commands: the packed commands that read the items.
+        commands, count: the packed commands that read the items, and their number.
         decode: whether values are decoded to text.
     """
 
-    __slots__ = ("_keys", "acquire_all", "commands", "decode", "items", "locks", "options", "string_items")
+    __slots__ = (
+        "_keys",
+        "acquire_all",
+        "commands",
+        "count",
+        "decode",
+        "items",
+        "locks",
+        "options",
+        "string_items",
+    )
 
     locks: Sequence[RedisLock]
     acquire_all: Callable[[], Any] | None
@@ -112,6 +122,8 @@ class TransactionCall:
             self._cached_reads(lock, keys) if uses_fast_path else self._build_reads(keys)
         )
 
+        self.count = len(self.items)
+
         self.decode = decode is not None and check_bool(decode, "decode")
         for lock in locks:
             form = lock._lock_profile.key_form
@@ -121,6 +133,15 @@ class TransactionCall:
                 warn_once(_DECODE_WARNING)
             if form.compresses and keys:
                 warn_once(_COMPRESSION_WARNING)
+
+    def run_with_acquire(self, token: bytes, command: tuple[bytes, ...]) -> None:
+        """Acquire a single lock with this token, and send a command between each attempt and the reads.
+
+        The command also runs if the attempt fails. If the reads have to be repeated, it is not.
+        """
+        self.options = (self.options or self.locks[0]._acquire_options())._replace(token=token)
+        self.commands = pack_command(command) + self.commands
+        self.count += 1
 
     @property
     def keys(self) -> DataKeys:
@@ -163,6 +184,6 @@ class WaitingTransaction(PipelinedCommands):
 
     def __init__(self, call: TransactionCall, update: Update | None = None) -> None:
         self.commands = call.commands
-        self.count = len(call.items)
+        self.count = call.count
         self.call = call
         self.update = update
