@@ -1,4 +1,4 @@
-"""Data formats 9 and 10: a stored stock sells or stays stopped as it did, and its repair is read whole."""
+"""Data formats 9 and 10: a stored stock or run stays stopped as it was, and a repair is read whole."""
 
 from contextlib import ExitStack
 
@@ -160,3 +160,12 @@ def test_negative_count_is_sold_out_until_returns_exceed_it(repaired):
 
     assert repaired.cancel("oversold")
     assert repaired.take({"lamp": 1}) == {"lamp": 0}
+
+
+def test_note_of_an_interrupted_run_prevents_a_second_run(restore):
+    server = restore("format-10")
+    pay = redbolt.idempotent(server.url, "interrupted", **PATIENT)(lambda: "paid")
+
+    assert "has not finished" in str(assert_raises(redbolt.ResultUnavailable, pay))
+    assert redbolt.forget_result(server.url, "interrupted")
+    assert pay() == "paid"

@@ -151,6 +151,9 @@ def stocks_after_restart(url):
     paused.pause()
     repair(redbolt.Stock(url, "repaired:", **PATIENT))
 
+    with suppress(KeyboardInterrupt):
+        redbolt.idempotent(url, "interrupted", **PATIENT)(lambda: signal.raise_signal(signal.SIGINT))()
+
     redis.from_url(url).config_set("appendonly", "yes")
     redbolt.Stock(url, "durable:", **PATIENT).add({"chair": 10})
 
