@@ -1,6 +1,9 @@
-"""A placeholder in another syntax gets a warning with the right spelling; `idempotent` refuses it."""
+"""A placeholder in another syntax gets a warning with the right spelling; it is refused if calls would
+be skipped.
+"""
 
 import re
+from functools import partial
 
 import pytest
 
@@ -86,7 +89,7 @@ def warnings_for(valkey, caplog):
         for api, function in ((redbolt, pay), (redbolt.asyncio, pay_async)):
             for decorator in (
                 redbolt.locked(valkey.url, name),
-                redbolt.once(valkey.url, name, every="1h"),
+                redbolt.locked(valkey.url, name, busy="raise"),
                 api.RateLimiter(valkey.url, name, "5/s"),
             ):
                 mistyped_fields._log_warning.cache_clear()
@@ -109,14 +112,23 @@ def test_correct_name_gets_no_warning(warnings_for):
         assert not any(warnings_for(name)), name
 
 
+SKIPPING = {
+    "idempotent": redbolt.idempotent,
+    "once": partial(redbolt.once, every="1h"),
+    "locked": partial(redbolt.locked, busy="skip"),
+}
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("kind", SKIPPING)
 @pytest.mark.parametrize("function", [pay, pay_async])
-def test_idempotent_refuses_only_mistyped_placeholders(valkey, function):
+def test_decorator_that_skips_calls_refuses_only_mistyped_placeholders(valkey, kind, function):
     for name, spelling in MISTYPED.items():
         for _ in range(2):
             with pytest.raises(ValueError, match=re.escape(f"write {spelling},")):
-                redbolt.idempotent(valkey.url, name)(function)
-    for name in CORRECT:
-        assert redbolt.idempotent(valkey.url, name)(function).__wrapped__ is function
+                SKIPPING[kind](valkey.url, name)(function)
+    for name in (*CORRECT, lambda order_id: "pay:#order_id"):
+        assert SKIPPING[kind](valkey.url, name)(function).__wrapped__ is function
 
 
 def test_mistyped_placeholder_for_an_undeclared_keyword_gets_a_warning(valkey, caplog):

@@ -16,6 +16,7 @@ from redbolt._services.jobs.decorated import Servers, ServerSource, check_functi
 from redbolt._services.jobs.decorator_protocol import SkippingDecorator
 from redbolt._services.jobs.options import locked_options
 from redbolt._services.keywords import LockedKeywords
+from redbolt._services.names.mistyped_fields import refuse_mistyped_field
 from redbolt._services.names.naming import LockName
 
 __all__ = ["locked"]
@@ -90,7 +91,9 @@ def locked(
             can also pass a function that returns the servers. That function runs on each call, and the lock's
             options are then checked on the first call.
         name: the name of the lock. ``{order_id}`` stands for the argument of that name, ``{order.id}`` for
-            its attribute. You can also pass a function that receives the arguments and returns the name.
+            its attribute. You can also pass a function that receives the arguments and returns the name. A
+            placeholder in another syntax, as in ``"order:#order_id"``, logs a warning, and is refused with
+            ``busy="skip"``.
         timeout: the length of the lease, as for `redbolt.Lock`. None (the default): the lease is renewed
             automatically.
         busy: what happens while another caller holds the lock. "wait" (the default): the call waits; if
@@ -128,6 +131,8 @@ def locked(
 
     def decorate[**P, T](function: Callable[P, T]) -> Callable[P, T]:
         check_function(function, "redbolt.locked")
+        if busy == "skip":
+            refuse_mistyped_field(name, function, "one run")
         lock_of = source.bind(partial(prepare, function))
         return wrap_with_lock(function, name, lock_of, busy != "skip", lambda lock: otherwise)
 

@@ -19,6 +19,7 @@ from redbolt._services.jobs.decorator_protocol import SkippingDecorator
 from redbolt._services.jobs.options import ONCE_INHERITED_OPTIONS, once_options, wait_ns_of
 from redbolt._services.jobs.schedule import schedule_of
 from redbolt._services.keywords import OnceKeywords
+from redbolt._services.names.mistyped_fields import refuse_mistyped_field
 from redbolt._services.names.naming import LockName
 from redbolt.errors import quoted
 
@@ -109,7 +110,8 @@ def once(
     Args:
         client: the server, as for `redbolt.Lock`. With several servers, a quorum decides. You can also pass a
             function that returns the servers, as for `redbolt.locked`.
-        name: the name of the job, as for `redbolt.locked`.
+        name: the name of the job, as for `redbolt.locked`. A placeholder in another syntax, as in
+            ``"report:#shop_id"``, is refused.
         every: the period: seconds, a timedelta, or text such as ``"24h"``, ``"1h 30m"`` or ``"PT15M"``. There
             is no unit for months: ``"1M"`` means one minute, and logs a warning.
         cron: instead of ``every``: five fields as in a crontab, or a macro such as ``"@daily"``. It needs the
@@ -167,6 +169,7 @@ def once(
 
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         check_function(function, "redbolt.once")
+        refuse_mistyped_field(name, function, "one run")
         lock_of = source.bind(partial(prepare, function))
         return wrap_with_lock(function, name, lock_of, False, skipped, lambda lock: lock._note_success())
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from redbolt._services.names.naming import LockName, call_signature
 
-__all__ = ["mistyped_field", "warn_of_missing_field", "warn_of_mistyped_field"]
+__all__ = ["refuse_mistyped_field", "warn_of_missing_field", "warn_of_mistyped_field"]
 
 _FIELD_OR_ESCAPE: Final = r"\{\{|\{(?P<root>\w+)[^{}]*\}"
 # What opens a placeholder in other template languages, or with a Chinese or Japanese input method. Braces at
@@ -22,6 +22,16 @@ _WORD: Final = rf"(?P<opener>{_OPENER})? ?(?P<word>\w+)(?P<attributes>(?:\.\w+)*
 _POSITIONAL: Final = r"%[sd]\b|\{0?\}|#[ap]\d\b|#args\b"
 _ID_NAME: Final = r"(?:^|[_.])id$|[a-z]I[dD]$"
 _UNFINISHED: Final = r"[:*]$|%\(\w+\)[sd]"  # a prefix, a pattern, or a printf field of any name
+
+
+def refuse_mistyped_field(name: LockName, function: Callable[..., Any], shared: str) -> None:
+    """Raise ValueError if `mistyped_field` finds a field. ``shared`` is what calls of one name share."""
+    if field := mistyped_field(name, function):
+        raise ValueError(
+            f"the name {name!r} does not fill in {field}, so calls that differ in it would share {shared}:"
+            f" write {{{field}}}, in a str and with single ASCII braces. If they are meant to share it, pass"
+            " a function that returns the name"
+        )
 
 
 def warn_of_mistyped_field(name: LockName, function: Callable[..., Any]) -> None:
