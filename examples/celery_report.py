@@ -16,7 +16,7 @@ DELIVERIES = 4
 app = Celery("report", broker=URL)
 
 
-@redbolt.once(URL, "report", cron="0 2 * * *", otherwise="skipped")
+@redbolt.once(URL, "report", cron="0 2 * * *", tz="UTC", otherwise="skipped")
 def report() -> str:
     return "sent"
 

@@ -17,7 +17,7 @@ def main() -> None:
         now = datetime.now(UTC)
         daily = f"{now.minute} {now.hour} * * *"  # this schedule is due now; a real one might be "0 2 * * *"
 
-        @redbolt.once(url, "report", cron=daily, otherwise="nothing to do")
+        @redbolt.once(url, "report", cron=daily, tz="UTC", otherwise="nothing to do")
         def report(host: str) -> str:
             seen.append(host)
             if len(seen) == 1:

@@ -12,7 +12,7 @@ from tests.support.command_line import invoke
 
 
 def test_an_idle_job_is_shown_and_reset(node):
-    job = redbolt.once(node.url, "report", cron="@yearly")(lambda: True)
+    job = redbolt.once(node.url, "report", cron="@yearly", tz="UTC")(lambda: True)
     assert invoke(node.url, "reset", "report").exit_code == 1
     assert job()
     row = json.loads(invoke(node.url, "who", "report", "--json").stdout)

@@ -186,7 +186,7 @@ def test_cron_option_runs_once_per_scheduled_time(node: LocalNode) -> None:
         assert (result.returncode, result.stdout) == (0, output)
     due_ms = int(raw(node, "GET", "redbolt_once:{report}").split()[1])
     assert time.gmtime(due_ms // 1000)[1:4] == (12, 31, 16)
-    far = redbolt_run("other", "--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", "true")
+    far = redbolt_run("other", "--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", "--tz=UTC", "true")
     assert "job 'other' was called at" in far.stderr
 
 

@@ -238,7 +238,7 @@ def watch_prints_each_change(target, name):
 
 
 def finished_job(target, name):
-    job = redbolt.once(target.application, name, cron="@yearly")(lambda: True)
+    job = redbolt.once(target.application, name, cron="@yearly", tz="UTC")(lambda: True)
     assert job()
     eventually(lambda: all(row["next_run"] for row in target.rows("who", name, exit_code=1)))
     return job

@@ -137,7 +137,9 @@ def test_a_cron_job_is_run_shown_and_reset(url):
 
 
 def test_cron_job_survives_a_stall_and_logs_an_off_schedule_call(zookeepers, url, caplog):
-    job = redbolt.once(url, "report", cron=f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")(lambda: "ran")
+    job = redbolt.once(url, "report", cron=f"0 {(time.gmtime().tm_hour + 12) % 24} * * *", tz="UTC")(
+        lambda: "ran"
+    )
     zookeepers.pause()
     # The stall outlasts the first attempt, which times out after a second.
     threading.Timer(1.5, zookeepers.resume).start()

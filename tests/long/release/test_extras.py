@@ -13,7 +13,7 @@ import pytest
 PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 USES = {
     "cli": ("click", "from redbolt._cli import main; main()"),
-    "cron": ("cronsim", "import redbolt; redbolt.once('redis://127.0.0.1:1', 'job', cron='@daily')(print)"),
+    "cron": ("cronsim", "import redbolt; redbolt.once('redis://127.0.0.1:1', 'job', cron='@hourly')(print)"),
     "prometheus": ("prometheus_client", "import redbolt.prometheus"),
     "opentelemetry": ("opentelemetry", "import redbolt.opentelemetry"),
     "zookeeper": ("kazoo", "import redbolt.zookeeper"),

@@ -17,7 +17,7 @@ from tests.support.docs import blocks
 RECORD_KEY = "redbolt_once:{report}"
 BERLIN = ZoneInfo("Europe/Berlin")
 DAYS = [datetime(2027, 1, 1, tzinfo=BERLIN) + timedelta(days) for days in range(365)]
-YEARLY = {"cron": "@yearly", "node_timeout": 10}
+YEARLY = {"cron": "@yearly", "tz": "UTC", "node_timeout": 10}
 
 
 def epoch_ms(moment):
@@ -256,3 +256,48 @@ def test_each_job_warns_of_late_calls_only_once(caplog):
         "job 'report' was called at Fri 2027-01-08 10:00",
         "job 'backup' was called at Fri 2027-01-08 10:00",
     ]
+
+
+@pytest.fixture
+def set_machine_zone():
+    with pytest.MonkeyPatch.context() as patch:
+
+        def set_zone(zone):
+            patch.setenv("TZ", zone)
+            time.tzset()
+
+        yield set_zone
+    time.tzset()
+
+
+@pytest.mark.parametrize(
+    ("zone", "cron"),
+    [
+        ("CST-8", "0 2 * * *"),
+        ("CST-8", "@daily"),
+        ("CST-8", "*/5 * * * mon-fri"),
+        ("CST-8", "0 */6 * * *"),
+        ("GMT0BST,M3.5.0/1,M10.5.0", "0 9-17 * * *"),
+    ],
+)
+def test_line_that_depends_on_the_machines_zone_needs_tz(set_machine_zone, zone, cron):
+    set_machine_zone(zone)
+    with pytest.raises(ValueError, match=r"^tz is required.* time zone of your scheduler"):
+        redbolt.once(lambda: 1 / 0, "report", cron=cron)
+    redbolt.once(lambda: 1 / 0, "report", cron=cron, tz="UTC")
+
+
+@pytest.mark.parametrize(
+    ("zone", "cron"),
+    [
+        ("UTC0", "0 2 * * mon"),
+        ("GMT0", "@daily"),
+        ("CST-8", "*/5 * * * ?"),
+        ("CST-8", "0 */2 * * *"),
+        ("IST-5:30", "@hourly"),
+        ("IST-5:30", "0 0-23 * * *"),
+    ],
+)
+def test_line_that_does_not_depend_on_the_machines_zone_needs_no_tz(set_machine_zone, zone, cron):
+    set_machine_zone(zone)
+    redbolt.once(lambda: 1 / 0, "report", cron=cron)

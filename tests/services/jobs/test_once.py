@@ -354,7 +354,7 @@ def test_job_runs_despite_a_stale_token_from_an_outage(decorate_job, valkey, mon
         return real(longest)
 
     monkeypatch.setattr("redbolt._locks.redis.operations.once._random_backoff", pause)
-    job = decorate_job(redbolt.once(valkey.url, "report", cron="@yearly"), bool)
+    job = decorate_job(redbolt.once(valkey.url, "report", cron="@yearly", tz="UTC"), bool)
     valkey.pause()
     assert job()
 

@@ -73,7 +73,7 @@ def interval_job(url):
 
 @since("0.1.0-3")
 def cron_job(url):
-    assert redbolt.once(url, "yearly", cron="@yearly", **PATIENT)(lambda: True)()
+    assert redbolt.once(url, "yearly", cron="@yearly", tz="UTC", **PATIENT)(lambda: True)()
 
 
 @since("0.1.0-3")

@@ -55,6 +55,11 @@ class Cron:
                 " minute (0-59), hour (0-23), day (1-31), month (1-12) and weekday (0-7); ranges must ascend"
             ) from None
         self._early_ms = min(_min_interval_ms(self._expression.split()[0]) // 10, _MAX_EARLY_MS)
+        if tz is None and any(_depends_on_offset(self._expression, offset) for offset in _local_offsets()):
+            raise ValueError(
+                f"tz is required, since {expression!r} means other times in this machine's time zone than in"
+                " UTC: pass the time zone of your scheduler, such as 'Asia/Shanghai' or 'UTC'"
+            )
 
     def period_at(self, now_ms: int) -> Period:
         """Return the `Period` for a run that begins at ``now_ms``, including when the next run is due."""
@@ -134,6 +139,26 @@ def _min_interval_ms(minutes: str) -> int:
     """Return the shortest interval between two times that match a cron minute field."""
     times = islice(CronSim(f"{minutes} * * * *", datetime.fromtimestamp(0, UTC)), 61)
     return min(later - first for first, later in pairwise(times)).seconds * 1000
+
+
+def _local_offsets() -> set[int]:
+    """Return this machine's offsets from UTC in seconds, in summer and in winter."""
+    now = time.time()
+    return {time.localtime(now + days * 86_400).tm_gmtoff for days in range(0, 365, 14)}
+
+
+def _depends_on_offset(expression: str, offset: int) -> bool:
+    """Return whether an expression selects other hours or days at this offset from UTC, in seconds."""
+    if offset == 0:
+        return False
+    _, hour, *dates = expression.split()
+    if any(field != "*" for field in dates):
+        return True
+
+    times = CronSim(f"0 {hour} * * *", datetime.fromtimestamp(0, UTC))
+    hours = {each.hour for each in islice(times, 24)}
+    shifted = {(each + offset / 3600) % 24 for each in hours}
+    return len(hours) < 24 and shifted != hours
 
 
 def _parse_zone(tz: object) -> tzinfo:

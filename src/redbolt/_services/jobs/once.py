@@ -119,7 +119,8 @@ def once(
             7, ``L`` is the last day of the month, and ``mon#2`` its second Monday. If both day and weekday
             are given, either may match. The other macros are ``@hourly``, ``@midnight``, ``@weekly``,
             ``@monthly``, ``@yearly`` and ``@annually``.
-        tz: the time zone of ``cron``: an IANA name or a tzinfo. Default: UTC. If the clocks skip 02:30, a job
+        tz: the time zone of ``cron``: an IANA name or a tzinfo. It is required if ``cron`` names an hour or a
+            day, and the machine is not on UTC. Otherwise the default is UTC. If the clocks skip 02:30, a job
             for that time is due at 03:00. If 02:30 occurs twice, it is due only the first time. But if the
             minute or hour field begins with ``*``, the job is due whenever the local time matches.
         at_least: no other run starts for this long after a run has begun, even if that run fails. This does
