@@ -8,6 +8,7 @@ from enum import Enum
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING
+from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel, create_model
@@ -220,3 +221,52 @@ def test_sqlalchemy_row_comes_back_detached_without_running_its_validators(decor
             assert not inspect(order).modified
     database.dispose()
     assert inspect(decorator(name="unsaved")(Line)()).transient
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch):
+    """The name of a package that is not imported yet. Its ``api`` exports the class of its ``receipts``."""
+    name = f"shop_{uuid4().hex}"
+    package = tmp_path / name
+    package.mkdir()
+    (package / "__init__.py").touch()
+    (package / "unrelated.py").touch()
+    (package / "api.py").write_text("lazy from .receipts import Receipt")
+    (package / "receipts.py").write_text(
+        "import dataclasses\n@dataclasses.dataclass\nclass Receipt: cents: int"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    yield name
+    for module in [module for module in sys.modules if module.startswith(name)]:
+        del sys.modules[module]
+
+
+def function_with(body, package):
+    namespace = {"__name__": f"{package}.views", "__package__": package}
+    exec(f"def pay():\n {body}\n raise AssertionError('ran again')", namespace)
+    return namespace["pay"]
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize(
+    "body",
+    [
+        "from SHOP.receipts import Receipt",
+        "import SHOP.receipts as receipts",
+        "from . import receipts",
+        "import not_installed; from .api import Receipt",
+        "def build(): from .receipts import Receipt",
+        "from . import unrelated; from .receipts import Receipt",
+    ],
+)
+def test_class_that_the_function_imports_is_restored(decorator, store, shop, body):
+    store(f"{shop}.receipts:Receipt", cents=42)
+    assert decorator()(function_with(body.replace("SHOP", shop), shop))().cents == 42
+    assert f"{shop}.unrelated" not in sys.modules
+
+
+def test_record_cannot_import_a_module_that_the_function_does_not_name(decorator, store, shop):
+    store(f"{shop}.receipts:Receipt", cents=42)
+    with pytest.raises(ResultUnavailable, match="not imported the class"):
+        decorator()(function_with(f"import {shop}", shop))()
+    assert f"{shop}.receipts" not in sys.modules
