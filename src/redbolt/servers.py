@@ -66,13 +66,13 @@ def connect(
             ...
 
     A default applies to each object that has such an option. If an object cannot honour a default that
-    affects safety, it logs a warning, as a rate limiter does for ``replicas``. Jobs and leaders do not
-    inherit ``timeout`` or ``blocking_timeout``. With several servers, only the quorum-based types are
-    available, and methods such as ``lock`` raise ``ValueError``.
+    affects safety, creating it raises ``TypeError``, as a rate limiter does for ``replicas``. Jobs and
+    leaders do not inherit ``timeout`` or ``blocking_timeout``. With several servers, only the quorum-based
+    types are available, and methods such as ``lock`` raise ``ValueError``.
 
     You can pass the result wherever a server is expected, as in ``redbolt.Lock(r, "order:17")``. The lock
-    then uses only the server and prefix. It logs a warning for each other default that you did not also pass
-    to the lock, such as ``timeout``.
+    then uses only the server and prefix. It raises ``TypeError`` for a default that can change a result, such
+    as ``timeout``, unless you also pass that option to the lock. For other defaults it logs a warning.
 
     Type checkers treat the result as a factory for Redis locks. For a database, call `redbolt.sql.connect`,
     so that type checkers know about ``verify``. For ZooKeeper, call `redbolt.zookeeper.connect`.
@@ -85,7 +85,8 @@ def connect(
             lock's own ``prefix`` replaces this prefix, whereas a stock's prefix is appended to it.
 
     Raises:
-        TypeError: no class has such an option. Settings of the server, such as ``db``, belong in the URL.
+        TypeError: no class has such an option, or it belongs to one method, as ``tz`` does. Settings of the
+            server, such as ``db``, belong in the URL.
     """
     if isinstance(servers, Connected):
         nodes: tuple[Any, ...] = servers._nodes

@@ -10,16 +10,22 @@ from redbolt._base.signatures import library_class, options_of
 
 __all__ = [
     "Connected",
+    "check_ignored_defaults",
+    "check_unsupported_defaults",
+    "inherit_defaults",
     "one_server",
     "prefix_for",
     "schema_for",
-    "warn_of_ignored_defaults",
-    "warn_of_unsupported_defaults",
     "without_defaults",
 ]
 
 # The only options inherited from a `Connected` passed as the server.
 _INHERITED_OPTIONS: Final = "prefix", "schema"
+# Defaults that only affect speed or housekeeping. An object that ignores any other default is refused.
+_TUNING_OPTIONS: Final = frozenset((
+    "engine", "node_timeout", "sleep", "retry_delay", "waiting", "max_handoffs", "local_queue",
+    "confirm_release", "confirm_reentry", "expire_idle",
+))  # fmt: skip
 
 
 class Connected:
@@ -53,6 +59,16 @@ def schema_for(client: Any, schema: str | None) -> str | None:
     return client._options.get("schema") if schema is None and isinstance(client, Connected) else schema
 
 
+def inherit_defaults(
+    client: Any, names: Container[str], options: Mapping[str, Any]
+) -> tuple[Any, Mapping[str, Any]]:
+    """Return the server and the options for a call that takes over these defaults of a `Connected`."""
+    if not isinstance(client, Connected):
+        return client, options
+    defaults = {name: value for name, value in client._options.items() if name in names}
+    return without_defaults(client), {**defaults, **options}
+
+
 def without_defaults(client: Connected, retain: Container[str] = ()) -> Connected:
     """Copy a `Connected`, dropping all defaults except prefix, schema and those in ``retain``. Used for
     objects whose other options are already resolved.
@@ -63,13 +79,16 @@ def without_defaults(client: Connected, retain: Container[str] = ()) -> Connecte
     return Connected(client._nodes, options)
 
 
-def warn_of_ignored_defaults(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
-    """Warn about each `Connected` default that is ignored because the factory was only passed as a server.
+def check_ignored_defaults(client: Connected, kind: type, given: Mapping[str, Any]) -> None:
+    """Report each `Connected` default that is ignored because the factory was only passed as a server.
 
     Args:
         client: the factory that was passed as the server.
         kind: the class of the new object.
         given: the object's own arguments, which may include defaults.
+
+    Raises:
+        TypeError: the default can change a result. Any other gets a warning.
     """
     options = options_of(kind)
     for name, wanted in client._options.items():
@@ -78,19 +97,31 @@ def warn_of_ignored_defaults(client: Connected, kind: type, given: Mapping[str, 
         if name == "blocking_timeout" and not given.get("blocking", True):
             continue
         default = options[name]
-        if wanted != default and given.get(name, default) == default:
-            warn_once(
-                f"the {name}= of connect() has no effect when the factory is passed as the server argument:"
-                f" pass the same value to the object, or use a factory without {name}="
-            )
-    warn_of_unsupported_defaults(client, kind)
+        if wanted == default or given.get(name, default) != default:
+            continue
+        message = (
+            f"the {name}= of connect() has no effect when the factory is passed as the server argument: call"
+            " the factory's method instead, or pass the same value to the object, or use a factory without"
+            f" {name}="
+        )
+        if name not in _TUNING_OPTIONS:
+            raise TypeError(message)
+        warn_once(message)
+    check_unsupported_defaults(client, kind)
 
 
-def warn_of_unsupported_defaults(client: Connected, kind: type) -> None:
-    """Warn about each safety-related default that the class does not support (see ``_lacks_options``)."""
+def check_unsupported_defaults(client: Connected, kind: type) -> None:
+    """Raise TypeError for a safety-related default that the class does not support (see ``_lacks_options``).
+
+    ``restart_grace`` only gets a warning. It waits for leases to end, and these classes have none.
+    """
     for name in getattr(kind, "_lacks_options", ()):
-        if client._options.get(name):
-            warn_once(
-                f"the {name}= of connect() has no effect on a {library_class(kind).__name__}, which lacks"
-                f" this protection: if that is acceptable, create it from a factory without {name}="
-            )
+        if not client._options.get(name):
+            continue
+        message = (
+            f"the {name}= of connect() has no effect on a {library_class(kind).__name__}, which lacks this"
+            f" protection: if that is acceptable, create it from a factory without {name}="
+        )
+        if name != "restart_grace":
+            raise TypeError(message)
+        warn_once(message)

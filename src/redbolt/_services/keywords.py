@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import Final, TypedDict
 
 from redbolt._base.arguments import Seconds
 from redbolt._locks.keywords import BlockingKeywords, PathKeywords, SchemaKeywords, TimeoutKeywords
@@ -69,3 +69,7 @@ class LeaderKeywords(_JobKeywords, FenceKeywords):
 
 class IdempotentKeywords(TimeoutKeywords, LockKeywords):
     """Options of `redbolt.idempotent`."""
+
+
+FORGET_INHERITED_OPTIONS: Final = IdempotentKeywords.__annotations__.keys() - {"confirm_reentry"}
+"""The defaults that `redbolt.forget_result` takes over from a factory, which has no method for it."""

@@ -304,3 +304,19 @@ def test_isolated_locks_also_isolates_stored_results(make_idempotent):
     with isolated_locks():
         assert pay() == pay() == 2
     assert pay() == 1
+
+
+def test_forget_result_takes_over_the_defaults_of_a_factory(valkey, engine_kind):
+    factory = redbolt.connect(valkey.url, prefix="shop:", timeout=60, keep=60, engine=engine_kind)
+    pay = factory.idempotent("pay", keep=60)(lambda: 1)
+
+    async def forget():
+        try:
+            return await redbolt.asyncio.forget_result(factory, "pay")
+        finally:
+            await redbolt.asyncio.close()
+
+    pay()
+    assert redbolt.forget_result(factory, "pay")
+    pay()
+    assert asyncio.run(forget())

@@ -264,3 +264,47 @@ def test_pickled_lease_subclass_keeps_its_slots():
     lease.note = "order 17"
 
     assert pickle.loads(pickle.dumps(lease)).note == "order 17"
+
+
+@each_api
+@pytest.mark.parametrize("options", [{"tz": "UTC"}, {"fingerprint": True}, {"busy": "skip"}])
+def test_connect_refuses_an_argument_of_one_method(api, options):
+    with pytest.raises(TypeError, match=f"{next(iter(options))}: move it to the method"):
+        api.connect(URL, **options)
+
+
+@each_api
+def test_object_without_replicas_refuses_that_default(warnings, api):
+    factory = api.connect(URL, replicas=1)
+    factory.stock()
+    for method, *limits in (("rate_limiter", "1/s"), ("count_down_latch",), ("plain_semaphore",)):
+        with pytest.raises(TypeError, match="from a factory without replicas="):
+            getattr(factory, method)("name", *limits)
+        for replicas in (None, 0):
+            getattr(api.connect(factory, replicas=replicas), method)("name", *limits)
+
+    assert not warnings.messages
+
+
+@each_api
+@pytest.mark.parametrize("options", [{"timeout": 7}, {"replicas": 1}, {"fence": True}, {"blocking": False}])
+def test_factory_as_the_server_refuses_a_default_that_changes_results(api, options):
+    factory = api.connect(URL, **options)
+    with pytest.raises(TypeError, match=f"the {next(iter(options))}= of .* call the factory's method"):
+        api.Lock(factory, "order")
+    api.Lock(factory, "order", **options)
+
+
+@each_api
+def test_factory_as_the_server_only_warns_of_a_tuning_default(warnings, api):
+    api.Lock(api.connect(URL, max_handoffs=3), "order")
+
+    assert "the max_handoffs= of connect() has no effect" in warnings.text
+
+
+@pytest.mark.parametrize("options", [{"keep": "7d"}, {"fail_on_data_loss": False}])
+def test_idempotent_refuses_a_default_that_it_would_ignore(options):
+    factory = redbolt.connect(URL, **options)
+    with pytest.raises(TypeError, match=r"to idempotent\(\) too"):
+        redbolt.idempotent(factory, "pay:{order}")
+    redbolt.idempotent(factory, "pay:{order}", **options)

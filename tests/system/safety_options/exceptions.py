@@ -52,18 +52,18 @@ REJECTED = {
     cells("fence", "decorator: once"): "does not support fence=True",
     cells("replicas", "write: PlainSemaphore", "write: RateLimiter"): "unexpected keyword argument 'replica",
     cells("restart_grace fence max_hold on_lost", "write: *"): _NOT_A_KEYWORD,
+    cells("replicas quorum restart_grace fence max_hold drift on_lost", "connect() as the server"): (
+        r"= of connect\(\) has no effect when the factory is passed"
+    ),
+    cells("replicas", "write by connect(): PlainSemaphore", "write by connect(): RateLimiter"): (
+        r"the {argument}= of connect\(\) has no effect on a"
+    ),
 }
 """A pattern for the `TypeError` or `ValueError`. None takes cells out of a later entry."""
 
 WARNED = {
-    cells("replicas quorum restart_grace fence max_hold drift on_lost", "connect() as the server"): (
-        "the {argument}= of connect() has no effect when the factory is passed"
-    ),
     cells("fence max_hold on_lost", "manager style*"): "{argument} has no effect on RedLock.lock()",
-    cells(
-        "replicas restart_grace", "write by connect(): PlainSemaphore", "write by connect(): RateLimiter"
-    ): ("the {argument}= of connect() has no effect on a"),
-    cells("restart_grace", "write by connect(): Stock"): "the {argument}= of connect() has no effect on a",
+    cells("restart_grace", "write by connect(): *"): "the {argument}= of connect() has no effect on a",
 }
 """A part of the warning."""
 

@@ -8,7 +8,7 @@ from typing import Final, Unpack
 
 from redbolt._base.arguments import Seconds, lease_ms
 from redbolt._base.clock import now_ns
-from redbolt._base.connected import Connected, one_server, prefix_for, schema_for, warn_of_ignored_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, one_server, prefix_for, schema_for
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.holders.callers import Caller
 from redbolt._locks.holders.open_transaction import warn_if_in_transaction
@@ -55,7 +55,7 @@ class SqlBase(SessionLock):
         **options: Unpack[SessionKeywords],
     ) -> None:
         if isinstance(database, Connected):
-            warn_of_ignored_defaults(database, type(self), {**options, "timeout": timeout})
+            check_ignored_defaults(database, type(self), {**options, "timeout": timeout})
         self._address = read_address(one_server(database), schema_for(database, schema))
         if self._address.schema is not None:
             check_schema(self._address.schema, self._address.kind)

@@ -9,7 +9,7 @@ from kazoo.client import KazooClient
 
 from redbolt._base.arguments import Seconds, check_permits, key_bytes
 from redbolt._base.assignments import OptionGuardMixin
-from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_ignored_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, one_server, prefix_for
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.keywords import ZooKeeperKeywords
 from redbolt._locks.sessions.base import SessionBase
@@ -57,7 +57,7 @@ class ZooKeeperBase(SessionBase):
         **options: Unpack[ZooKeeperKeywords],
     ) -> None:
         if isinstance(servers, Connected):
-            warn_of_ignored_defaults(servers, type(self), {**options, "timeout": timeout})
+            check_ignored_defaults(servers, type(self), {**options, "timeout": timeout})
         prefix = prefix_for(servers, options.get("prefix", ""))
         path = options.get("path")
         self._hosts, chroot, self._login, self._session_settings, default_timeout = read_address(

@@ -14,7 +14,7 @@ import redbolt._locks.redis.types.semaphore
 import redbolt._services.limiter.rate_limiter
 import redbolt._services.stock.stock
 from redbolt._base.arguments import Seconds
-from redbolt._base.connected import one_server, warn_of_unsupported_defaults, without_defaults
+from redbolt._base.connected import check_unsupported_defaults, one_server, without_defaults
 from redbolt._base.signatures import lists_options
 from redbolt._locks.redis.keywords import (
     CounterKeywords,
@@ -191,5 +191,5 @@ class Servers[Lock, RedLock, ReentrantLock, ReentrantRedLock, FairLock, FencedLo
 
     def _options_for(self, kind: Any, keywords: type, call_options: Mapping[str, Any]) -> dict[str, Any]:
         """Merge the call's options with those `connect` defaults that the TypedDict ``keywords`` lists."""
-        warn_of_unsupported_defaults(self, kind)
+        check_unsupported_defaults(self, kind)
         return merged_options(self, keywords, call_options)

@@ -58,7 +58,7 @@ def _as_method[F: Callable[..., Any]](function: F, inherited: Container[str]) ->
         if layout is None or not layout.is_reentrant:
             excluded.append("confirm_reentry")
         defaults = {name: value for name, value in common.items() if name not in excluded}
-        # Pass on the `keep` default, so that `idempotent` can warn that it does not inherit the option.
+        # Pass on the `keep` default, so that `idempotent` can require its own value.
         servers = without_defaults(self, retain=("keep",))
         return function(servers, *arguments, **{**defaults, **options})
 

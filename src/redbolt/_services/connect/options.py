@@ -41,12 +41,13 @@ def checked_defaults(servers: tuple[Any, ...], options: Mapping[str, Any]) -> Ma
     Options that can safely be ignored are dropped with a warning.
 
     Raises:
-        TypeError: an option is unknown, or conflicts with the server's address or credentials.
+        TypeError: an option is unknown, belongs to a method, or conflicts
+            with the server's address or credentials.
     """
     for name in [name for name in options if name not in _DEFAULTABLE_OPTIONS]:
         if name in _PER_CALL_OPTIONS:
-            warn_once(f"{name} has no effect as an option of connect(): move it to the method that takes it")
-        elif name in _CLIENT_OPTIONS:
+            raise TypeError(f"connect() takes no default for {name}: move it to the method that takes it")
+        if name in _CLIENT_OPTIONS:
             warn_once(f"{name} has no effect as an option of connect(): move it to the URL or your client")
         elif name not in _SERVER_OPTIONS and name.partition("_")[0] != "ssl":
             raise unexpected_keyword_error("connect()", [name], _DEFAULTABLE_OPTIONS)

@@ -11,7 +11,7 @@ from redbolt._base import events
 from redbolt._base.arguments import Seconds, seconds
 from redbolt._base.assignments import OptionGuardMixin
 from redbolt._base.clock import now_ns
-from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, without_defaults
 from redbolt._base.retry import Retry
 from redbolt._locks.backends import backend_of, servers_of
 from redbolt._locks.holders.labels import call_site_label
@@ -60,11 +60,11 @@ class LeaderBase(OptionGuardMixin):
         if on_change is not None and not callable(on_change):
             raise TypeError(f"on_change must be callable or None, not {type(on_change).__name__}")
         self._backend = backend_of(client)
-        # Warn about unused `connect` defaults now, before `leader_options` adds options of its own.
+        # Check for unused `connect` defaults now, before `leader_options` adds options of its own.
         if isinstance(client, Connected):
             given = {**options, "on_lost": vars(self).get("_on_lost", options.get("on_lost"))}
             client = without_defaults(client, LEADER_INHERITED_OPTIONS)
-            warn_of_ignored_defaults(client, self._backend.lock_types()[servers_of(client)[1]], given)
+            check_ignored_defaults(client, self._backend.lock_types()[servers_of(client)[1]], given)
             client = without_defaults(client)
         options = leader_options(options)
         if self._backend.is_redis and "sleep" not in options and options.get("retry") is None:

@@ -10,7 +10,7 @@ from typing import Any, Final, Self, Unpack, cast
 from redbolt._base import events
 from redbolt._base.arguments import Seconds, format_seconds
 from redbolt._base.clock import now_ns
-from redbolt._base.connected import Connected, warn_of_ignored_defaults, without_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.redis.types.lock import Lock
 from redbolt._redis.clients.node import NodeLike
@@ -57,7 +57,7 @@ class LimiterBase(ScriptBase):
         if options and not _OPTION_NAMES.issuperset(options):
             raise self._unknown_keyword_error(options, _OPTION_NAMES)
         if isinstance(client, Connected):
-            warn_of_ignored_defaults(client, type(self), options)
+            check_ignored_defaults(client, type(self), options)
             client = without_defaults(client)
         # Bypass `__setattr__` for speed; see the row "new name" of the instruction-count benchmark.
         attributes = self.__dict__

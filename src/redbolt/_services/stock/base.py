@@ -6,7 +6,7 @@ from functools import cached_property
 from typing import Any, Final, Unpack
 
 from redbolt._base.arguments import Seconds, _encoded
-from redbolt._base.connected import Connected, prefix_for, warn_of_ignored_defaults, without_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, prefix_for, without_defaults
 from redbolt._base.signatures import constructor_of, lists_options
 from redbolt._locks.holders.labels import call_site_label
 from redbolt._locks.redis.base.base import LockBase
@@ -47,7 +47,7 @@ class StockBase(ScriptBase):
             raise self._unknown_keyword_error(options, _OPTION_NAMES)
         if isinstance(client, Connected):
             own = {"keep": keep, "log": log, "lock": lock, "fail_on_data_loss": fail_on_data_loss}
-            warn_of_ignored_defaults(client, type(self), {**options, **own})
+            check_ignored_defaults(client, type(self), {**options, **own})
             client = without_defaults(client)
         internal_lock = self._lock_type(client, name, 30, **options)
 

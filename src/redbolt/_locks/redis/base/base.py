@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, ClassVar, Unpack
 
 from redbolt._base.arguments import Seconds, check_bool, key_bytes, seconds, token_bytes
-from redbolt._base.connected import Connected, one_server, prefix_for, warn_of_ignored_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, one_server, prefix_for
 from redbolt._base.events import What
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.retry import Retry
@@ -165,7 +165,7 @@ class LockBase(ABC):
         is_pure = engine is not None and engine == "pure"  # comparing None with a string is slow
         if is_pure or not native.set_up_from_cache(profile_cache, self, (client,), name, options):
             if isinstance(client, Connected):
-                self._warn_of_unused_defaults(client, options, blocking_timeout, retry, on_lost)
+                self._check_unused_defaults(client, options, blocking_timeout, retry, on_lost)
                 options = with_prefix_of(client, options)
                 client = one_server(client)
             # The native constructor cannot inspect a cluster client, so convert the client to a node and try
@@ -179,7 +179,7 @@ class LockBase(ABC):
 
     _base_init = __init__
 
-    def _warn_of_unused_defaults(
+    def _check_unused_defaults(
         self,
         client: Connected,
         options: tuple[Any, ...],
@@ -187,19 +187,19 @@ class LockBase(ABC):
         retry: Retry | None,
         on_lost: OnLost | None,
     ) -> None:
-        """Warn about defaults given to `connect` that were not also passed to this constructor."""
+        """Report defaults given to `connect` that were not also passed to this constructor."""
         if client._options:
             arguments = dict(zip(self._option_names, options, strict=True))
             arguments.update(blocking_timeout=blocking_timeout, retry=retry, on_lost=on_lost)
             arguments["expire_idle"] = vars(self).get("_expire_idle", False)
             if self._layout_type is not StringLayout:
-                # Do not warn about ``fence``: for this lock, fencing depends on the lock type, not on an
+                # Do not report ``fence``: for this lock, fencing depends on the lock type, not on an
                 # argument.
                 arguments["fence"] = True
             if not self._layout_type.is_reentrant:
-                # Do not warn about ``confirm_reentry``, which applies only to reentrant locks.
+                # Do not report ``confirm_reentry``, which applies only to reentrant locks.
                 arguments["confirm_reentry"] = False
-            warn_of_ignored_defaults(client, type(self), arguments)
+            check_ignored_defaults(client, type(self), arguments)
 
     def _set_up(self, nodes: tuple[Node, ...], name: str | bytes | None, options: tuple[Any, ...]) -> None:
         """Validate the constructor arguments and initialize the lock, without contacting a server."""

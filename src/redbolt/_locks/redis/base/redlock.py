@@ -124,7 +124,7 @@ class QuorumLock(LockBase):
 
         if not native.set_up_from_cache(profile_cache, self, clients, name, options):
             if isinstance(clients, Connected):
-                self._warn_of_unused_defaults(clients, options, blocking_timeout, retry, on_lost)
+                self._check_unused_defaults(clients, options, blocking_timeout, retry, on_lost)
                 options = with_prefix_of(clients, options)
                 clients = clients._nodes
             self._set_up(as_nodes(clients, self._blocks_threads), name, options)

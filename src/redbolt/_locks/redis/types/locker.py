@@ -15,7 +15,7 @@ from redbolt._base.arguments import (
     seconds,
 )
 from redbolt._base.assignments import OptionGuardMixin
-from redbolt._base.connected import Connected, prefix_for, warn_of_ignored_defaults
+from redbolt._base.connected import Connected, check_ignored_defaults, prefix_for
 from redbolt._base.redirects import redirect, redirects
 from redbolt._base.retry import Retry
 from redbolt._base.signatures import constructor_of
@@ -89,7 +89,7 @@ class Keys(OptionGuardMixin):
                 "restart_grace": restart_grace,
                 "replicas": replicas,
             }
-            warn_of_ignored_defaults(client, type(self), given)
+            check_ignored_defaults(client, type(self), given)
             prefix = prefix_for(client, prefix)
             client = client._nodes if len(client._nodes) > 1 else client._nodes[0]
 
