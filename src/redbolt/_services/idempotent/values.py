@@ -1,5 +1,8 @@
 """Encodes results that plain JSON cannot represent, as nested ``[kind, data]`` lists. Decoding imports
 nothing: a record can name only the types listed here, and dataclasses, enums and pydantic's types.
+
+An object's attributes beside its fields precede the fields, as a JSON object under the first field's name.
+That field then overwrites them for a reader that knows nothing of attributes, such as 0.13.0.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any, Final
 from uuid import UUID
+
+from redbolt._services.idempotent.attributes import attributes_of, set_attribute
 
 __all__ = ["is_model", "pack", "unpack", "unwrapper_for"]
 
@@ -34,6 +39,9 @@ _TYPE_CODECS: Final[dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]
 }
 _DECODERS: Final = {cls.__name__: read for cls, (_, read) in _TYPE_CODECS.items()}
 
+type _Links = list[tuple[Any, str]]
+"""The objects and attributes that refer back to an object that is still being decoded."""
+
 
 def is_model(cls: type) -> bool:
     """Return whether a class is a pydantic model."""
@@ -51,39 +59,106 @@ def unwrapper_for(cls: type) -> Callable[[Any], Any] | None:
     return getattr(cls, "get_secret_value", None) or getattr(cls, "unicode_string", None)
 
 
-def pack(value: Any, name_of: Callable[[type], str]) -> Any:
-    """Convert a value to JSON-serializable data. ``name_of`` returns the name to store for a class."""
+def pack(value: Any, name_of: Callable[[type], str], owners: tuple[Any, ...] = ()) -> Any:
+    """Convert a value to JSON-serializable data.
+
+    ``name_of`` returns the name to store for a class. ``owners`` are the dataclasses and models around the
+    value, from the outermost.
+    """
     cls = type(value)
     if unwrap := unwrapper_for(cls):
         return ["class", name_of(cls), pack(unwrap(value), name_of)]
     if value is None or isinstance(value, (str, int, float)):
         return value
     if isinstance(value, list):
-        return ["list", *(pack(item, name_of) for item in value)]
+        return ["list", *(pack(item, name_of, owners) for item in value)]
     if is_model(cls):
         content = {name: getattr(value, name) for name in cls.model_fields} | (value.model_extra or {})
-        return ["class", name_of(cls), pack(content, name_of), pack(sorted(value.model_fields_set), name_of)]
+        fields_set = pack(sorted(value.model_fields_set), name_of)
+        return ["class", name_of(cls), _pack_content(value, content, name_of, owners), fields_set]
     if is_dataclass(cls):
         content = {field.name: getattr(value, field.name) for field in fields(cls)}
-        return ["class", name_of(cls), pack(content, name_of)]
+        return ["class", name_of(cls), _pack_content(value, content, name_of, owners)]
     for base, (write, _) in _TYPE_CODECS.items():
         if isinstance(value, base):
-            return [base.__name__, pack(write(value), name_of)]
+            return [base.__name__, pack(write(value), name_of, owners)]
     raise TypeError(f"it contains a value of type {cls.__name__}")
 
 
-def unpack(data: Any, find: Callable[[str], Any]) -> Any:
+def _pack_content(
+    instance: Any, content: dict[str, Any], name_of: Callable[[type], str], owners: tuple[Any, ...]
+) -> Any:
+    """Pack an object's fields and its other attributes."""
+    owners = (*owners, instance)
+    packed = pack(content, name_of, owners)
+
+    values = {}
+    links = {}  # attributes that refer back to an owner, with its depth
+    for name, value in attributes_of(instance, content).items():
+        depth = next((depth for depth, owner in enumerate(owners) if owner is value), None)
+        if depth is not None:
+            links[name] = depth
+            continue
+        try:
+            values[name] = pack(value, name_of, owners)
+        except TypeError as error:
+            if not _is_recreated(instance, content, name, value):
+                raise TypeError(
+                    f"the attribute {type(instance).__name__}.{name} would be lost, so make it a"
+                    f" cached_property; {error}"
+                ) from None
+
+    if values or links:
+        pairs = packed[1]
+        pairs.insert(1, ["list", next(iter(content), ""), {"values": values, "links": links}])
+    return packed
+
+
+def _is_recreated(instance: Any, content: dict[str, Any], name: str, value: object) -> bool:
+    """Return whether a decoded model gets such a value by itself, as it gets a lock from a default factory."""
+    if not is_model(type(instance)):
+        return False
+    blank = type(instance).model_construct(**content)
+    return type(attributes_of(blank, content).get(name)) is type(value)
+
+
+def unpack(data: Any, find: Callable[[str], Any], owners: tuple[_Links, ...] = ()) -> Any:
     """Reverse `pack`. ``find`` returns the class for a stored name."""
     if not isinstance(data, list):
         return data
-    tag, *parts = (unpack(part, find) for part in data)
-    if tag != "class":
-        return parts if tag == "list" else _DECODERS[tag](*parts)
+    tag, *parts = data
+    if tag == "class":
+        return _unpack_object(parts, find, owners)
+    parts = [unpack(part, find, owners) for part in parts]
+    return parts if tag == "list" else _DECODERS[tag](*parts)
+
+
+def _unpack_object(parts: list[Any], find: Callable[[str], Any], owners: tuple[_Links, ...]) -> Any:
     name, content, *fields_set = parts
     cls = find(name)
     if unwrapper_for(cls):
-        return cls(content)
+        return cls(unpack(content, find))
 
+    values: dict[str, Any] = {}
+    links: dict[str, int] = {}
+    match content:
+        case ["Mapping", ["list", ["list", _, {"values": values, "links": links}], *pairs]]:
+            content = ["Mapping", ["list", *pairs]]
+
+    links_to_instance: _Links = []
+    owners = (*owners, links_to_instance)
+    instance = _construct(cls, unpack(content, find, owners), [unpack(part, find) for part in fields_set])
+    for attribute, value in values.items():
+        set_attribute(instance, attribute, unpack(value, find, owners))
+    for attribute, depth in links.items():
+        owners[depth].append((instance, attribute))
+    for part, attribute in links_to_instance:
+        set_attribute(part, attribute, instance)
+    return instance
+
+
+def _construct(cls: Any, content: dict[str, Any], fields_set: list[Any]) -> Any:
+    """Create a dataclass or a model from its fields."""
     # Skip validators and `__post_init__`: they have already run, and a second run could change the values.
     if is_model(cls):
         instance = cls.model_construct(_fields_set=set(*fields_set), **content)
