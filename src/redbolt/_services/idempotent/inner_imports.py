@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import resolve_name
-from types import CodeType
 from typing import Any, NamedTuple
+
+from redbolt._base.interpreter import import_statements
 
 __all__ = ["ImportStatement", "imports_of"]
 
@@ -38,16 +38,9 @@ def imports_of(function: Callable[..., Any]) -> list[ImportStatement]:
     function = inspect.unwrap(getattr(function, "func", function))
     if not hasattr(function, "__code__"):
         return []
-    return list(_imports_in(function.__code__, function.__globals__.get("__package__")))
-
-
-def _imports_in(code: CodeType, package: str | None) -> Iterator[ImportStatement]:
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    for level, names, step in zip(steps, steps[1:], steps[2:], strict=False):
-        if step.opname == "IMPORT_NAME":
-            with suppress(ImportError):  # a relative import outside a package
-                module = resolve_name("." * level.argval + step.argval, package)
-                yield ImportStatement(module, names.argval or ())
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _imports_in(constant, package)
+    package = function.__globals__.get("__package__")
+    statements = []
+    for module, names in import_statements(function.__code__):
+        with suppress(ImportError):  # a relative import outside a package
+            statements.append(ImportStatement(resolve_name(module, package), names))
+    return statements
