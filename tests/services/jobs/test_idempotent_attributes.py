@@ -95,6 +95,12 @@ def test_first_call_names_an_attribute_that_cannot_be_stored(make_idempotent):
         assert raised.value.result is value
 
 
+def test_first_call_names_an_attribute_with_a_cycle(make_idempotent):
+    line = Line(1)
+    with pytest.raises(ResultUnavailable, match=r"Line._reference would be lost.* a cycle"):
+        make_idempotent(lambda _: with_reference(line, [line]))()
+
+
 def test_record_cannot_replace_a_class_or_a_method(make_idempotent, valkey):
     attributes = {"values": {"__class__": 1, "model_dump": 1}, "links": {}}
     content = ["Mapping", ["list", ["list", "cents", attributes], ["list", "cents", 1]]]

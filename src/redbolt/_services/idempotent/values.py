@@ -89,6 +89,8 @@ def _pack_content(
     instance: Any, content: dict[str, Any], name_of: Callable[[type], str], owners: tuple[Any, ...]
 ) -> Any:
     """Pack an object's fields and its other attributes."""
+    if any(owner is instance for owner in owners):
+        raise TypeError(f"it contains a cycle through a {type(instance).__name__}")
     owners = (*owners, instance)
     packed = pack(content, name_of, owners)
 
@@ -115,7 +117,7 @@ def _pack_content(
 
 
 def _is_recreated(instance: Any, content: dict[str, Any], name: str, value: object) -> bool:
-    """Return whether a decoded model gets such a value by itself, as it gets a lock from a default factory."""
+    """Return whether a decoded model gets such a value by itself, as from a default factory."""
     if not is_model(type(instance)):
         return False
     blank = type(instance).model_construct(**content)
