@@ -209,7 +209,7 @@ def run_ends_the_command_after_unlock(target, name):
 
 def run_keeps_the_schedule(schedule, target, name):
     def run(script):
-        return target.invoke("run", name, schedule, "sh", "-c", script)[:2]
+        return target.invoke("run", name, *schedule.split(), "sh", "-c", script)[:2]
 
     assert run("echo failed; exit 3") == (3, "failed\n")
     assert run("echo done") == (0, "done\n")
@@ -514,7 +514,7 @@ EFFECTS = [
     Row("run", "held", TARGETS, run_is_refused_a_held_lock),
     Row("run", "lost", TARGETS, run_ends_the_command_after_unlock),
     Row("run", "every", TARGETS, partial(run_keeps_the_schedule, "--every=8760h")),
-    Row("run", "cron", TARGETS, partial(run_keeps_the_schedule, "--cron=@yearly")),
+    Row("run", "cron", TARGETS, partial(run_keeps_the_schedule, "--cron=@yearly --tz=UTC")),
     Row("watch", "changes", TARGETS, watch_prints_each_change),
     Row("reset", "job", TARGETS, reset_lets_the_job_run_again),
     Row("reset", "RateLimiter", ONE_PRIMARY, reset_clears_the_limiter),

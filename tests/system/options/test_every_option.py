@@ -209,6 +209,19 @@ def test_option_passed_to_connect_is_never_silently_ignored(entry_point, checker
     assert not bad_outcomes(outcomes)
 
 
+@each_entry_point(ENTRY_POINTS)
+@pytest.mark.slow
+def test_default_of_connect_is_accepted_if_the_object_repeats_it(entry_point, checker):
+    for option in entry_point.options:
+        options = {**PREREQUISITES.get(option, {}), option: SAMPLES[option]}
+        try:
+            checker.make(options)
+            entry_point.module.connect(checker._urls, **options)
+        except TypeError, ValueError:
+            continue
+        checker.make(options, options)
+
+
 @each_entry_point(
     entry_point
     for entry_point in ENTRY_POINTS

@@ -47,7 +47,8 @@ def test_connect_result_with_several_servers_is_used_as_a_quorum(valkeys):
 @pytest.mark.parametrize("as_method", [True, False])
 @pytest.mark.parametrize("name", ["locked", "once", "idempotent"])
 def test_decorators_accept_a_connect_result(valkey, name, as_method):
-    servers = redbolt.connect(valkey.url, prefix="shop:", timeout="1h", blocking_timeout=5)
+    defaults = {"timeout": "1h", "blocking_timeout": 5} if as_method or name == "once" else {}
+    servers = redbolt.connect(valkey.url, prefix="shop:", **defaults)
 
     def decorated(function, key):
         extra_arguments = {"every": "1h"} if name == "once" else {}
