@@ -60,6 +60,7 @@ class LoopEngine:
         self._start_anew()
         self.votes = engine.votes
         self.pending = engine.pending
+        self.has_deleted = engine.has_deleted
         self.unavailable = engine.unavailable
         self.sleep_until = loop.sleep_until
 

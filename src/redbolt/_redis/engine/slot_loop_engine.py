@@ -41,6 +41,7 @@ class SlotLoopEngine:
         self._loop_engine_for = loop_engine_for
         self.votes = engine.votes
         self.pending = engine.pending
+        self.has_deleted = engine.has_deleted
         self.unavailable = engine.unavailable
         self.sleep_until = loop.sleep_until
 

@@ -1,7 +1,9 @@
 """Releases that get no answer or are cancelled, and multi-locks whose grant expires before it is used."""
 
 import asyncio
+import inspect
 from contextlib import nullcontext
+from functools import partial
 
 import pytest
 
@@ -55,6 +57,46 @@ def test_release_on_a_dropped_connection_fails_only_if_another_client_holds_the_
 
     hung_up.result()
     assert raw(valkey, "GET", "name") == (b"another holder" if is_lost else None)
+
+
+@pytest.mark.parametrize("kind", ["Lock", "Locker"])
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("module", [redbolt, redbolt.asyncio], ids=["thread", "task"])
+@pytest.mark.every_case
+def test_release_that_is_reset_is_unconfirmed_only_if_the_token_was_gone(
+    proxy, valkey, background, module, is_lost, kind
+):
+    """A host that has rebooted resets the connection. Its free key may have had another holder meanwhile."""
+
+    async def result_of(call):
+        return await call if inspect.isawaitable(call) else call
+
+    async def acquire():
+        if kind == "Locker":
+            locker = module.Locker(proxy.url, node_timeout=LONG_NODE_TIMEOUT)
+            return partial(locker.release, "name", await result_of(locker.acquire("name", 30)))
+        lock = getattr(module, kind)(proxy.url, "name", node_timeout=LONG_NODE_TIMEOUT)
+        await result_of(lock.acquire())
+        return lock.release
+
+    def reset():
+        eventually(lambda: proxy.has_lost_bytes)
+        proxy.clear_faults()
+
+    async def main():
+        for _ in range(2):  # the engine detects which release command the server supports
+            await result_of((await acquire())())
+        release = await acquire()
+        if is_lost:
+            raw(valkey, "DEL", "name")
+        proxy.blackhole("up")
+        was_reset = background.submit(reset)
+        with pytest.raises(ReleaseUnconfirmed) if is_lost else nullcontext():
+            await result_of(release())
+        was_reset.result()
+
+    asyncio.run(main())
+    assert not raw(valkey, "EXISTS", "name")
 
 
 def test_a_multi_lock_is_not_entered_with_a_grant_that_has_expired(proxy, valkey, clock, monkeypatch):
