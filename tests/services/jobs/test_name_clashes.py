@@ -4,6 +4,7 @@ import pytest
 
 import redbolt
 from tests.support.clients import raw
+from tests.support.other_servers import kvrocks  # noqa: F401
 
 
 @pytest.fixture(params=["once", "locked"])
@@ -51,3 +52,29 @@ def test_full_semaphore_skips_its_own_function(forced_engine, valkey):
     export = redbolt.locked(valkey.url, "export", **options)(lambda: "ran")
     with redbolt.Semaphore(valkey.url, "export", 1):
         assert export() == "skipped"
+
+
+@pytest.mark.slow
+@pytest.mark.optional
+@pytest.mark.parametrize(
+    ("decorator", "options"), [("locked", {}), ("locked", {"busy": "skip"}), ("once", {"every": "1h"})]
+)
+def test_key_of_a_rate_limiter_stays_on_kvrocks(kvrocks, decorate_job, engine_kind, decorator, options):  # noqa: F811
+    raw(kvrocks, "FLUSHALL")
+    decorate = getattr(redbolt, decorator)(kvrocks, "export:{order_id}", engine=engine_kind, **options)
+    job = decorate_job(decorate, lambda _: "ran")
+    for limited, free in ((1, 2), (3, 4)):
+        limiter = redbolt.RateLimiter(kvrocks, f"export:{limited}", "1/hour")
+        assert limiter.acquire(blocking=False)
+        with pytest.raises(redbolt.SetupError, match="rate limiter"):
+            job(limited)
+        assert not limiter.acquire(blocking=False)
+        assert job(free) == "ran"
+
+
+def test_other_servers_are_asked_only_once_whether_they_are_kvrocks(decorate_job, engine_kind, node):
+    job = decorate_job(redbolt.locked(node.url, "export", engine=engine_kind), lambda _: "ran")
+    assert job() == "ran"
+    raw(node, "CONFIG", "RESETSTAT")
+    assert job() == "ran"
+    assert "cmdstat_type" not in raw(node, "INFO", "commandstats")

@@ -79,6 +79,8 @@ class Profile:
         attributes: the initial attributes of each lock object.
         stocks: the stock profiles with these servers and options, keyed by their other arguments.
         has_missed_replicas: whether too few replicas have ever confirmed a change of one of these stocks.
+        may_overwrite_keys: whether an acquire may replace a key of another type, as ``SET NX`` does on
+            Kvrocks. None until the servers have been asked; see `redbolt._services.jobs.name_clashes`.
 
     Raises:
         ValueError, TypeError: an option is invalid.
@@ -92,6 +94,7 @@ class Profile:
         self.raw_options = raw_options
         self.stocks: dict[object, Any] = {}
         self.has_missed_replicas = False
+        self.may_overwrite_keys: bool | None = None if issubclass(layout, StringLayout) else False
         self.prefix = key_bytes(raw_options["prefix"], "-")[:-1]
         sleep = seconds(raw_options["sleep"], "sleep", zero=True)
         options = LockOptions.check(raw_options, nodes, raw_options.get("clock_drift_factor", DRIFT_FACTOR))
