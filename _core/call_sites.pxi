@@ -1,7 +1,7 @@
 # Cache of the call sites that acquire locks. A cache lookup is faster than reading a frame's function, module
 # and line number.
 #
-# Counterparts: src/redbolt/_locks/holders/labels.py.
+# Counterparts: src/redbolt/_locks/holders/dropped_generators.py, src/redbolt/_locks/holders/labels.py.
 
 from cpython.ref cimport PyObject, Py_XDECREF
 from cython cimport final
@@ -31,7 +31,7 @@ cdef class CallSite:
     cdef bytes label
     cdef dict thread_labels     # by thread name; a task is not listed, because its name rarely recurs
     cdef int instruction
-    cdef bint is_wrapper, is_skipped
+    cdef bint is_wrapper, is_skipped, is_generator, is_contextlib
 
 
 cdef inline object current_frame():
@@ -66,16 +66,38 @@ cdef CallSite call_site_of(frame):
         return call_site
     call_site = <CallSite>call_site_cache[slot + 1]
     if not is_call_site(call_site, code, instruction):
-        from redbolt._locks.holders import blocks, labels
+        from redbolt._locks.holders import blocks, dropped_generators, labels
 
         call_site = CallSite.__new__(CallSite)
         call_site.code, call_site.instruction, call_site.line = code, instruction, frame.f_lineno
         call_site.thread_labels = {}
         call_site.is_wrapper = code.co_name in blocks.WRAPPER_FUNCTIONS
         call_site.is_skipped = labels.is_library(frame.f_globals.get("__name__", ""))
+        call_site.is_generator = code.co_flags & dropped_generators.GENERATOR_FLAGS != 0
+        call_site.is_contextlib = frame.f_globals.get("__name__") == "contextlib"
         call_site_cache[slot + 1] = call_site_cache[slot]
         call_site_cache[slot] = call_site
     return call_site
+
+
+cdef bint is_called_by_generator() except -1:
+    """The Cython implementation of `redbolt._locks.holders.dropped_generators.is_called_by_generator`."""
+    cdef CallSite call_site, outer
+    frame = current_frame()
+    while frame is not None:
+        call_site = call_site_of(frame)
+        if call_site.is_skipped or call_site.is_wrapper:
+            frame = parent_frame(frame)
+            continue
+        if not call_site.is_generator:
+            return False
+        frame = parent_frame(frame)
+        if frame is None:
+            return True
+        outer = call_site_of(frame)
+        if not outer.is_contextlib or outer.is_generator:
+            return True
+    return False
 
 
 cdef bytes call_site_label(source, bint is_thread):

@@ -11,7 +11,8 @@
 A lease is stored under the `Caller` of the acquiring task. The generator gets a `_GeneratorHold` on it, and
 acts as that caller in later steps, but only for this lock. A hold keeps the generator's frame, which
 identifies it. No event signals a generator's steps or its end, so a stream's holds are polled. The hold of a
-context manager that a coroutine enters is checked only when the manager is freed.
+context manager that a coroutine enters is checked only when the manager is freed. The polls also collect
+garbage; see `redbolt._locks.holders.dropped_generators`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from redbolt._base import process
 from redbolt._base.interpreter import get_frame, has_finished, is_run_by_contextlib, running_generators
 from redbolt._locks.holders import periodic_checks
 from redbolt._locks.holders.callers import Caller, Lifetime, OwnableLock, is_stored, lease_of
+from redbolt._locks.holders.dropped_generators import collect_if_due
 from redbolt._locks.holders.lease_protocol import AnyLease
 
 __all__ = [
@@ -60,6 +62,7 @@ class _GeneratorHold:
     Args:
         frames: the generator's frame, and those of the generators that entered it as a context manager.
         is_block: whether an ``async with`` statement has made the acquire.
+        length_ns: the length of the lease; None if it is not renewed.
         on_end: called with a weak reference to the lease if the hold ends after its task.
     """
 
@@ -67,6 +70,7 @@ class _GeneratorHold:
         "_frames",
         "_key",
         "_lease_id",
+        "_length_ns",
         "_lock",
         "_manager",
         "_on_end",
@@ -82,6 +86,7 @@ class _GeneratorHold:
         lease: LeaseT,
         frames: tuple[FrameType, ...],
         is_block: bool,
+        length_ns: int | None,
         on_end: Callable[[weakref.ref[LeaseT]], object] | None,
     ) -> None:
         self.caller = caller
@@ -90,6 +95,7 @@ class _GeneratorHold:
         # The holds of all backends share the same tables, so a hold does not keep its lease type.
         self._lock: weakref.ref[GeneratorLock[Any]] = weakref.ref(lock)
         self._frames = frames
+        self._length_ns = length_ns
         self._on_end: Callable[[Any], object] | None = on_end
         self._manager: object = None
 
@@ -105,7 +111,15 @@ class _GeneratorHold:
 
     def poll(self) -> None:
         """Check periodically from now on whether the hold has ended."""
-        periodic_checks.add(self.drop_if_ended)
+        periodic_checks.add(self._check)
+
+    def _check(self) -> bool:
+        if self.drop_if_ended():
+            return True
+        lease = self.lease()
+        if lease is not None and self._length_ns is not None:
+            collect_if_due(lease, self._length_ns)
+        return False
 
     def end_with(self, manager: object) -> None:
         """Check the hold when the context manager that runs its generator is freed."""
@@ -251,16 +265,17 @@ class GeneratorStep:
         self,
         lock: GeneratorLock[LeaseT],
         caller: Caller,
+        length_ns: int | None,
         on_end: Callable[[weakref.ref[LeaseT]], object] | None = None,
     ) -> None:
-        """Record that the generator has acquired the lock as ``caller``. For ``on_end``, see
+        """Record that the generator has acquired the lock as ``caller``. For the other arguments, see
         `_GeneratorHold`.
         """
         lease = lease_of(lock, caller)
         if lease is None:  # `acquire` is a mock
             return
 
-        hold = _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, on_end)
+        hold = _GeneratorHold(lock, caller, lease, self.holder_frames, self._is_block, length_ns, on_end)
         if self._manager_frame is None:
             hold.poll()
         else:

@@ -26,6 +26,7 @@ from redbolt._locks.holders.blocks import (
 from redbolt._locks.holders.call_drivers import CallGenerator
 from redbolt._locks.holders.callers import ANY_OWNER, Caller, lease_of, remove_lease, store_lease
 from redbolt._locks.holders.deadlocks import DeadlockCheck, lease_sources
+from redbolt._locks.holders.dropped_generators import collect_while_held, is_called_by_generator
 from redbolt._locks.holders.labels import call_site_label
 from redbolt._locks.holders.permits import PermitReservation, next_permit, permits_mutex
 from redbolt._locks.holders.release_errors import report_release_error
@@ -131,6 +132,7 @@ class SessionLock(SessionBase):
                     self._register_leak_warning(pending.granted, label)
                     claim = self._register_claim(pending.granted, caller)
 
+            self._watch_generator(claim, caller)
             if events.observers:
                 events.report("refused" if claim is None else "acquired", self, began_ns)
             return claim is not None
@@ -177,6 +179,11 @@ class SessionLock(SessionBase):
         """Arrange for a warning if the grant is garbage collected, and so expires, without a release."""
         if grant.ends_when_collected:
             leak_warnings.expect_release(grant, self._server_key, b"" if self._token_label else label)
+
+    def _watch_generator(self, claim: Claim | None, caller: Caller) -> None:
+        """Collect garbage while a thread holds the claim, if a generator has acquired it."""
+        if claim is not None and caller.is_thread and is_called_by_generator():
+            collect_while_held(claim, int(self.timeout * 1e9))
 
     def _start_max_hold(self, grant: SessionGrant) -> None:
         """Start the ``max_hold`` timer for a new grant."""

@@ -174,7 +174,7 @@ class TaskLock(SessionLock, _ContextManagerMixin):
         caller = self._current_caller()
         acquired = yield from super()._acquire_calls(blocking, blocking_timeout)
         if acquired and type(step := _calling_task()) is GeneratorStep:
-            step.hold(self, caller)
+            step.hold(self, caller, int(self.timeout * 1e9))
         return acquired
 
     def _release_calls(self, claim: Claim | None = None) -> CallGenerator:

@@ -24,6 +24,7 @@ from redbolt._locks.holders.callers import (
     remove_lease,
     store_lease,
 )
+from redbolt._locks.holders.dropped_generators import collect_while_held, is_called_by_generator
 from redbolt._locks.holders.generators import GeneratorStep, is_held_by_generator
 from redbolt._locks.holders.labels import call_site_label
 from redbolt._locks.holders.permits import permits_mutex
@@ -76,6 +77,7 @@ __all__ = [
     "undo",
     "votes_of_release",
     "watch_for_loss",
+    "watch_generator",
 ]
 
 _MAX_EXPIRED_HOLDERS = 64
@@ -92,7 +94,25 @@ def new_lease(lock: RedisLock, caller: Caller | None = None, belongs_to_block: b
     caller = caller or calling_thread()
     lease = Lease(lock._server_key, 0, None, caller.owner, weakref.ref(lock))
     lease._prepare(lock, caller, lease_of(lock, caller), belongs_to_block)
+    if caller.is_thread and is_called_by_generator(4 if belongs_to_block else 3):
+        watch_generator(lock, lease)
     return lease
+
+
+def watch_generator(lock: RedisLock, lease: Lease) -> None:
+    """Collect garbage while a thread holds the lease that a generator is about to acquire or re-enter."""
+    length_ns = _renewed_length_ns(lock)
+    if length_ns is None:
+        return
+    collect_while_held(lease, length_ns)
+    if lease._previous is not None and lock._lock_layout.is_reentrant:
+        collect_while_held(lease._previous, length_ns)
+
+
+def _renewed_length_ns(lock: RedisLock) -> int | None:
+    """Return the length of a lock's leases, or None if they are fixed, and so end without a release."""
+    terms = lock._lease_terms
+    return terms.lease_ms * 1_000_000 if terms.renewed else None
 
 
 # Cython implementation: `new_block` in _core/steps.pxi.
@@ -366,7 +386,9 @@ def abandon_orphan(
 
 def hold_in_generator(step: GeneratorStep, lock: RedisLock, caller: Caller) -> None:
     """Let the running generator hold the lease that ``caller`` has just acquired or adopted."""
-    step.hold(lock, caller, _abandon_after_generator if lock._is_per_caller else None)
+    step.hold(
+        lock, caller, _renewed_length_ns(lock), _abandon_after_generator if lock._is_per_caller else None
+    )
 
 
 def _abandon_after_generator(lease_ref: weakref.ref[Lease]) -> None:
