@@ -10,9 +10,10 @@ from __future__ import annotations
 import gc
 import time
 import weakref
+from dataclasses import dataclass
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final
 
 from redbolt._base.clock import now_ns
 from redbolt._base.interpreter import get_frame, is_run_by_contextlib
@@ -64,7 +65,8 @@ def collect_if_due(lease: AnyLease, length_ns: int) -> None:
         _collector.collect_if_due(lease.acquired_ns, length_ns)
 
 
-class _LeaseCheck(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _LeaseCheck:
     """A periodic check of one lease. It compares by value, so re-entries add no further checks."""
 
     lease_ref: weakref.ref[AnyLease]
