@@ -19,6 +19,8 @@ CI_CASES = {
     "sentinel": ("pure", "tasks"),
     "cluster": ("native", "tasks"),
 }
+# By row and number of the call. The first call of `locked` asks whether the server is Kvrocks.
+EXTRA_ROUND_TRIPS = {("a function with `@locked`", 0): 1}
 
 
 def case(server, *client):
@@ -90,6 +92,6 @@ def test_each_call_takes_the_documented_round_trips(worker, server):
         f"{row}, call {number}: {count}"
         for row, calls in calls_on(server).items()
         for number, count in enumerate(counts_of(worker, row, calls))
-        if count.round_trips != expected[row]
+        if count.round_trips != expected[row] + EXTRA_ROUND_TRIPS.get((row, number), 0)
     ]
     assert not wrong, "\n".join(wrong)

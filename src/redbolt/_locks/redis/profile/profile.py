@@ -94,7 +94,7 @@ class Profile:
         self.raw_options = raw_options
         self.stocks: dict[object, Any] = {}
         self.has_missed_replicas = False
-        self.may_overwrite_keys: bool | None = None if issubclass(layout, StringLayout) else False
+        self.may_overwrite_keys: bool | None = None if layout is StringLayout else False
         self.prefix = key_bytes(raw_options["prefix"], "-")[:-1]
         sleep = seconds(raw_options["sleep"], "sleep", zero=True)
         options = LockOptions.check(raw_options, nodes, raw_options.get("clock_drift_factor", DRIFT_FACTOR))
