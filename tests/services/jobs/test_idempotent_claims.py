@@ -82,6 +82,14 @@ def test_script_can_also_be_imported(load, caplog):
     assert not caplog.text
 
 
+def test_script_behind_a_symlink_can_also_be_imported(load, tmp_path, caplog):
+    (tmp_path / "current").symlink_to(tmp_path)
+    script = tmp_path / "current" / "claims_shop.py"
+    load(define("charge"))
+    runpy.run_path(str(script), run_name="__main__")
+    assert not caplog.text
+
+
 def test_notebook_cell_can_rename_a_function(header):
     namespace = {"__name__": "__main__"}
     for function in ("charge", "refund"):

@@ -43,8 +43,9 @@ class Claim:
         file = getattr(function, "__globals__", {}).get("__file__")
         self._name = name
         self._label = f"{module}.{qualified_name}"
-        # A script that is also imported has each function under two module names.
-        self._identity = os.path.abspath(file) if file else module, qualified_name
+        # A script that is also imported has each function under two module names, and under two paths
+        # if it was started through a symlink.
+        self._identity = _real_path(file) if file else module, qualified_name
         self._run = _ModuleRun(function) if _is_top_level(function, caller) else None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -87,6 +88,12 @@ class Claim:
 def _claims_on(*shape: object) -> dict[tuple[str, str], Claim]:
     """Return the cached claims on a name template, by function. Callers add to them."""
     return {}
+
+
+@lru_cache(1024)
+def _real_path(file: str) -> str:
+    """Resolve a path only once, because Django's ``method_decorator`` decorates again for each call."""
+    return os.path.realpath(file)
 
 
 def _is_top_level(function: object, caller: FrameType) -> bool:
