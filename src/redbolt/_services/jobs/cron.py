@@ -152,13 +152,21 @@ def _depends_on_offset(expression: str, offset: int) -> bool:
     if offset == 0:
         return False
     _, hour, *dates = expression.split()
-    if any(field != "*" for field in dates):
+    if not _selects_every_day(" ".join(dates)):
         return True
 
     times = CronSim(f"0 {hour} * * *", datetime.fromtimestamp(0, UTC))
     hours = {each.hour for each in islice(times, 24)}
     shifted = {(each + offset / 3600) % 24 for each in hours}
     return len(hours) < 24 and shifted != hours
+
+
+def _selects_every_day(dates: str) -> bool:
+    """Return whether the day, month and weekday fields leave out no day of a year."""
+    if dates == "* * *":
+        return True
+    days = CronSim(f"0 0 {dates}", datetime(2023, 12, 31, 12))
+    return all(next(days, None) == datetime(2024, 1, 1) + timedelta(day) for day in range(366))
 
 
 def _parse_zone(tz: object) -> tzinfo:
