@@ -96,6 +96,8 @@ def check_ignored_defaults(client: Connected, kind: type, given: Mapping[str, An
             continue
         if name == "blocking_timeout" and not given.get("blocking", True):
             continue
+        if name == "renew" and wanted and given.get("timeout") is None:  # such a lease is renewed anyway
+            continue
         default = options[name]
         if wanted == default or given.get(name, default) != default:
             continue

@@ -296,6 +296,17 @@ def test_factory_as_the_server_refuses_a_default_that_changes_results(api, optio
 
 
 @each_api
+def test_factory_as_the_server_accepts_renew_for_a_lock_that_renews_anyway(api):
+    factory = api.connect(URL, renew=True)
+    api.Lock(factory, "order")
+    redbolt.once(api.connect(factory, timeout=10), "report", every=60)(lambda: None)
+    with pytest.raises(TypeError, match="the renew= of"):
+        api.Lock(factory, "order", 10)
+    with pytest.raises(TypeError, match="the renew= of"):
+        redbolt.once(factory, "report", every=60, at_most=10)(lambda: None)
+
+
+@each_api
 def test_factory_as_the_server_only_warns_of_a_tuning_default(warnings, api):
     api.Lock(api.connect(URL, max_handoffs=3), "order")
 
