@@ -15,6 +15,7 @@ from pydantic import BaseModel, create_model
 
 import redbolt
 from redbolt import ResultUnavailable
+from redbolt._services.idempotent.result_classes import ResultClasses
 from tests.support.clients import raw
 
 if TYPE_CHECKING:
@@ -270,3 +271,13 @@ def test_record_cannot_import_a_module_that_the_function_does_not_name(decorator
     with pytest.raises(ResultUnavailable, match="not imported the class"):
         decorator()(function_with(f"import {shop}", shop))()
     assert f"{shop}.receipts" not in sys.modules
+
+
+class Envelope[T](BaseModel):
+    content: T
+
+
+def test_loaded_generic_model_needs_none_of_the_functions_imports(shop):
+    classes = ResultClasses(function_with(f"import {shop}.unrelated", shop))
+    assert classes.find(f"{__name__}:Envelope[Unused]") is Envelope
+    assert shop not in sys.modules
