@@ -247,9 +247,14 @@ class TransactionLocks:
         attributes = vars(self.target)
         attributes[_LOCKS_ATTRIBUTE] = self
         for name in self._hooks.keys() - self._wrappers.keys():
-            wrapper = partial(self._hooks[name], self, getattr(self.target, name))
-            self._wrappers[name] = wrapper, attributes.get(name)
+            replaced = attributes.get(name)
+            wrapper = partial(self._hooks[name], self, replaced or partial(self._call_method, name))
+            self._wrappers[name] = wrapper, replaced
             attributes[name] = wrapper
+
+    def _call_method(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the class's current method. The first call of `idempotent` or `once` wraps it."""
+        return getattr(type(self.target), name)(self.target, *args, **kwargs)
 
     def _remove_hooks(self) -> None:
         attributes = vars(self.target)
