@@ -1,16 +1,23 @@
 """Waiters poll instead of waking at once if the holder may commit its database transaction after the release:
-inside Django's ``atomic``, and with ``wake=False``.
+inside Django's ``atomic``, after a release in an SQLAlchemy transaction, and with ``wake=False``.
 """
 
 import sys
+from contextvars import copy_context
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import redis
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
 import redbolt
+from redbolt._base.clock import now_ns
 from redbolt._base.log import warn_once
 from redbolt.compat import install
+from redbolt.compat.redis_py import _early_releases
+from redbolt.compat.redis_py._release_watch import ReleaseWatch
 from redbolt.compat.redis_py._waiting import WaitingAcquire
 from tests.support import forked
 from tests.support.clients import SLACK
@@ -120,3 +127,74 @@ def test_waiter_polls_and_warns_only_inside_django_atomic(valkey, mode, library,
     marker, warning = done.stderr.splitlines()
     assert marker == "entering atomic"
     assert "hold_until_commit" in warning
+
+
+@pytest.fixture
+def session(monkeypatch):
+    monkeypatch.setattr(_early_releases, "_names", set())
+    engine = create_engine("sqlite://")
+    with Session(engine) as session:
+        yield session
+    engine.dispose()
+
+
+def query(session):
+    session.execute(text("SELECT 1"))
+
+
+def release_after(harness, node, name, body):
+    """Hold a lock around ``body``, all in one thread or task."""
+    install()
+    client = harness.connect(node)
+    if not harness.for_asyncio:
+        with client.lock(name):
+            body()
+        return
+
+    async def hold():
+        async with client.lock(name):
+            body()
+
+    harness.resolve(hold())
+
+
+def test_waiter_polls_only_for_a_lock_that_was_released_in_a_transaction(harness, valkey, session):
+    release_after(harness, valkey, "other", lambda: query(session))
+    session.close()
+    assert waiter_listens(harness, valkey)
+
+    release_after(harness, valkey, "name", lambda: (query(session), session.commit()))
+    assert waiter_listens(harness, valkey)
+
+    session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
+    release_after(harness, valkey, "name", lambda: query(session))
+    assert waiter_listens(harness, valkey)
+
+    session.close()
+    copy_context().run(query, session)  # as a dependency of FastAPI does
+    release_after(harness, valkey, b"name", lambda: query(session))
+    assert not waiter_listens(harness, valkey)
+
+
+def test_first_release_in_a_transaction_does_not_end_a_wait(session):
+    install()
+    lock = SimpleNamespace(name="name", do_acquire=None)
+
+    def release(*_):
+        query(session)
+        _early_releases.note_release(lock)
+        yield from ()
+
+    began_ns = now_ns()
+    with mock.patch.object(ReleaseWatch, "wait", release):
+        [sleep] = WaitingAcquire(release, lock, (), {}).wait(None, 60)
+    assert sleep.until_ns >= began_ns + 60e9
+
+
+def test_names_of_early_releases_are_limited(session, monkeypatch):
+    monkeypatch.setattr(_early_releases, "_MAX_NAMES", 2)
+    install()
+    query(session)
+    for name in "abc":
+        _early_releases.note_release(SimpleNamespace(name=name))
+    assert _early_releases._names == {"c"}
