@@ -24,10 +24,10 @@ __all__ = ["note_release", "used_transactions", "was_released_early", "watch_sql
 
 _MAX_NAMES: Final = 4096
 
-used_transactions: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar(
-    "redbolt_used_transactions", default=()
-)
-"""The transactions in which the caller has executed a statement. Some may have ended since."""
+_used: Final[ContextVar[tuple[weakref.ref[Any], ...]]] = ContextVar("redbolt_used_transactions", default=())
+
+used_transactions: Final = _used.get  # bound once, since each release calls it
+"""Return the transactions in which the caller has executed a statement. Some may have ended since."""
 
 _names: Final[set[str]] = set()
 
@@ -41,7 +41,7 @@ def watch_sqlalchemy() -> None:
 def note_release(lock: Any) -> None:
     """Remember the lock if one of the caller's `used_transactions` is still open."""
     if not _open_transactions():
-        used_transactions.set(())
+        _used.set(())
         return
     name = name_of(lock)
     if name not in _names:
@@ -73,12 +73,12 @@ def _note_statement(*arguments: Any) -> None:
     if (transaction := connection.get_transaction()) is None:
         return
     reference = weakref.ref(transaction)
-    if reference not in used_transactions.get() and not is_autocommit(connection):
-        used_transactions.set((*_open_transactions(), reference))
+    if reference not in used_transactions() and not is_autocommit(connection):
+        _used.set((*_open_transactions(), reference))
 
 
 def _open_transactions() -> list[weakref.ref[Any]]:
-    return [each for each in used_transactions.get() if (transaction := each()) and transaction.is_active]
+    return [each for each in used_transactions() if (transaction := each()) and transaction.is_active]
 
 
 @cache
