@@ -86,7 +86,8 @@ assert state_of(raw(RESULTS, "GET", "redbolt_result:{pay}")) == "stored"
 """
 
 
-@pytest.mark.heavy
+@pytest.mark.slow
+@pytest.mark.gate
 def test_only_the_first_call_wraps_methods_and_its_own_commit_is_noticed(valkey, tmp_path, monkeypatch):
     monkeypatch.setenv("RESULTS", valkey.url)
     monkeypatch.setenv("JOB_LOCKS", valkey.url)
