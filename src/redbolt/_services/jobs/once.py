@@ -80,8 +80,8 @@ def once(
     If the job calls ``sys.exit()`` without an error code, the run counts as successful. So does such an exit
     in Click or Typer, and Celery's ``self.replace()``. An exit from a signal handler never counts as success.
 
-    If a sync job writes in its caller's Django transaction, its lock is held until that transaction ends, and
-    only a commit records the run. An error at that point is logged.
+    If the job writes in its caller's Django or SQLAlchemy transaction, its lock is held until that one ends,
+    and only a commit records the run. An error at that point is logged.
 
     With ``cron``, a call is attributed to the latest scheduled time. A call that comes slightly early counts
     for the upcoming time. The tolerance is one minute, or a tenth of the shortest step in the minute field if
