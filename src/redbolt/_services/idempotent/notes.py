@@ -74,10 +74,11 @@ class Note:
 
     def send_with_acquire(self, tx: BlockTransaction[bytes]) -> None:
         """Have the request that acquires the lock write the note too. ``tx`` must read `key`."""
-        keys = self._lock._server_key, self._record_key, self.key
-        tx._call.run_with_acquire(
-            self._token, (b"EVAL", _NOTE_SCRIPT, b"3", *keys, self._token, self._keep_ms)
-        )
+        tx._call.use_token(self._token)
+        # The undo of a rejected grant would leave the note for other callers to find, so `check` sends it.
+        if not _may_reject_grants(self._lock):
+            keys = self._lock._server_key, self._record_key, self.key
+            tx._call.run_with_acquire((b"EVAL", _NOTE_SCRIPT, b"3", *keys, self._token, self._keep_ms))
 
     def check(self, tx: BlockTransaction[bytes], engine: Sender) -> Operation[bytes | None]:
         """Make sure that the server has this note. If it has another run's, return a record that says so.
@@ -90,7 +91,7 @@ class Note:
         if noted is not None:
             return None if noted.token == self._token else _unfinished_record(noted.origin)
 
-        # A proxy may have reordered the commands, or the slot may be moving.
+        # The acquire did not carry the note, a proxy has reordered the commands, or the slot is moving.
         name = self._lock._server_key
         errors = self._lock._lock_errors
         try:
@@ -115,6 +116,13 @@ class Note:
     def _send(self, engine: Sender, command: Command, key: bytes, *arguments: bytes) -> Operation[str]:
         call = ScriptCall(command, key, (self._token, *arguments), is_write=True)
         return run_script(engine, self._lock._lock_spec, self._lock._server_key, call)
+
+
+def _may_reject_grants(lock: SyncLock | AsyncLock) -> bool:
+    """Return whether the lock undoes grants of a healthy server: for too few replicas, or after a restart."""
+    profile = lock._lock_profile
+    options = profile.raw_options
+    return bool(options["replicas"] or options["restart_grace"] or profile.nodes[0].restart_grace)
 
 
 def _unfinished_record(origin: str | None) -> bytes:

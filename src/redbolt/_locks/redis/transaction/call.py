@@ -134,12 +134,15 @@ class TransactionCall:
             if form.compresses and keys:
                 warn_once(_COMPRESSION_WARNING)
 
-    def run_with_acquire(self, token: bytes, command: tuple[bytes, ...]) -> None:
-        """Acquire a single lock with this token, and send a command between each attempt and the reads.
+    def use_token(self, token: bytes) -> None:
+        """Acquire a single lock with this token."""
+        self.options = (self.options or self.locks[0]._acquire_options())._replace(token=token)
+
+    def run_with_acquire(self, command: tuple[bytes, ...]) -> None:
+        """Send a command between each attempt to acquire a single lock and the reads.
 
         The command also runs if the attempt fails. If the reads have to be repeated, it is not.
         """
-        self.options = (self.options or self.locks[0]._acquire_options())._replace(token=token)
         self.commands = pack_command(command) + self.commands
         self.count += 1
 
