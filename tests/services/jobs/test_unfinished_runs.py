@@ -14,6 +14,7 @@ import pytest
 import redbolt
 import redbolt.asyncio
 from redbolt import LockLost, LockTimeout, NodesUnavailable, ResultUnavailable
+from redbolt._services.idempotent import notes
 from tests.support import old_release
 from tests.support.clients import eventually, raw
 from tests.support.event_loops import run
@@ -28,6 +29,11 @@ NOTE_KEY = "redbolt_commit:{pay:17}:keep"
 @pytest.fixture
 def decorator(engine_kind, valkey):
     return partial(redbolt.idempotent, client=valkey.url, name="pay:{order_id}", engine=engine_kind)
+
+
+@pytest.fixture(autouse=True)
+def _no_recheck(monkeypatch):
+    monkeypatch.setattr(notes, "_RECHECK_NS", 0)
 
 
 def assert_unfinished(pay):
@@ -221,6 +227,16 @@ def test_task_that_is_cancelled_in_its_acquire_leaves_no_note(decorator, proxy, 
         await redbolt.asyncio.close()
 
     run(main)
+
+
+def test_note_that_is_about_to_be_deleted_fails_no_call(make_idempotent, valkey, monkeypatch):
+    """It belongs to an attempt that was undone."""
+    raw(valkey, "SET", NOTE_KEY, "running:60000:other")
+    sleep = notes.Sleep
+    monkeypatch.setattr(notes, "_RECHECK_NS", 60 * 10**9)
+    monkeypatch.setattr(notes, "Sleep", lambda _: raw(valkey, "DEL", NOTE_KEY) and sleep(0))
+
+    assert make_idempotent()() == 1
 
 
 def test_note_that_misses_the_acquire_is_sent_again(make_idempotent, valkey):

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from redbolt._base import process
 from redbolt._base.arguments import milliseconds
+from redbolt._base.clock import now_ns
 from redbolt._base.tokens import new_token, read_label
 from redbolt._locks.redis.operations.leases import label_of
 from redbolt._locks.redis.transaction.commands import GET
-from redbolt._redis.engine.drivers import Operation, Sender
+from redbolt._redis.engine.drivers import Operation, Sender, Sleep
 from redbolt._redis.protocol.command_definition import Command, source_of
 from redbolt._redis.protocol.commands import DROP_NOTE, NOTE_RUN, STORE_LATE
 from redbolt._services.idempotent.ages import keep_key
@@ -28,12 +29,15 @@ if TYPE_CHECKING:
     from redbolt._locks.redis.base.sync import SyncLock
     from redbolt._locks.redis.transaction.block import BlockTransaction
 
-__all__ = ["Note", "NotedRun", "parse_note"]
+__all__ = ["Note", "NotedRun", "Recheck", "parse_note"]
 
 _NOTE: Final = re.compile(rb"running:(\d+):(.*)", re.DOTALL)
 _NOTE_SCRIPT: Final = source_of("note_run")
-_UNFINISHED_REASON: Final = (
-    "is unknown, because the run{by} has not finished: its process was killed, or it met a time limit or lost"
+_RECHECK_NS: Final = 1_000_000_000
+_RECHECK_INTERVAL_NS: Final = 100_000_000
+_UNFINISHED_START: Final = "is unknown, because the run"
+_UNFINISHED_REASON: Final = _UNFINISHED_START + (
+    "{by} has not finished: its process was killed, or it met a time limit or lost"
     " its lock. Check what it has done, as at your payment provider; `redbolt who` shows the run"
 )
 
@@ -116,6 +120,27 @@ class Note:
     def _send(self, engine: Sender, command: Command, key: bytes, *arguments: bytes) -> Operation[str]:
         call = ScriptCall(command, key, (self._token, *arguments), is_write=True)
         return run_script(engine, self._lock._lock_spec, self._lock._server_key, call)
+
+
+class Recheck:
+    """Lets a call look again for a second before it reports an unfinished run.
+
+    If an attempt is undone, after a lost reply or a cancellation, its note outlasts the lock for a moment.
+    """
+
+    def __init__(self) -> None:
+        self._until_ns = 0
+
+    def wait_if_unfinished(self, record: bytes | None) -> Operation[bytes | None]:
+        """Return the record, or None after a pause if the call should begin again."""
+        if record is None or not record.startswith(without_result(b"", _UNFINISHED_START)):
+            return record
+        now = now_ns()
+        self._until_ns = self._until_ns or now + _RECHECK_NS
+        if now >= self._until_ns:
+            return record
+        yield Sleep(now + _RECHECK_INTERVAL_NS)
+        return None
 
 
 def _may_reject_grants(lock: SyncLock | AsyncLock) -> bool:
