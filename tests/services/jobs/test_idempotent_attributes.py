@@ -1,12 +1,15 @@
 """A result's attributes beside its fields come back, or the first call names them."""
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import dataclass
+from datetime import datetime
 from decimal import Decimal
 from functools import cached_property, partial
 from threading import Lock
 from typing import Any
+from urllib.parse import urlparse
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, PrivateAttr, RootModel
@@ -123,3 +126,27 @@ print(redbolt.idempotent({valkey.url!r}, "pay", node_timeout=10)(lambda: (Charge
 """
     expected = b"[Charge(cents=1), Numbers(root=[2]), Line(cents=3), Empty()]"
     assert old_release.run("-c", program).strip() == expected
+
+
+class Link(BaseModel):
+    url: str
+    _parts: Any = None
+    _opens: Any = None
+    _fee: Any = Decimal(0)
+    _visits: Any = PrivateAttr(default_factory=Counter)
+
+    def model_post_init(self, _):
+        self._parts = urlparse(self.url)
+        self._opens = datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+def test_attributes_that_a_model_creates_keep_their_types(make_idempotent):
+    link = Link(url="https://shop.example/cart")
+    link._fee = Decimal("0.00")
+    link._visits["Ann"] += 1
+    visit = make_idempotent(lambda _: link)
+    for result in (visit(), visit()):
+        assert result._parts.netloc == "shop.example"
+        assert result._opens.tzinfo == ZoneInfo("Europe/Berlin")
+        assert str(result._fee) == "0.00"
+        assert (result._visits["Ann"], result._visits["Bob"]) == (1, 0)

@@ -4,12 +4,17 @@ those that ``__post_init__`` sets.
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Container, Mapping
+from datetime import datetime
 from inspect import getattr_static
 from types import MemberDescriptorType
-from typing import Any
+from typing import Any, Final
 
 __all__ = ["attributes_of", "set_attribute"]
+
+# Their subclasses, time zones and shared items do not survive decoding.
+_SIMPLIFIED_TYPES: Final = tuple, list, Mapping, set, str, datetime
 
 
 def attributes_of(instance: Any, fields: Container[str]) -> dict[str, Any]:
@@ -32,11 +37,23 @@ def set_attribute(instance: Any, name: str, value: object) -> None:
         return
     if name in getattr(cls, "__private_attributes__", ()):
         private = instance.__pydantic_private__
-        # Keep an equal default, since a `defaultdict` or a `Counter` is decoded as a plain dict.
-        if not isinstance(private.get(name), Mapping) or private[name] != value:
-            private[name] = value
+        private[name] = _with_type_of(private.get(name), value)
     elif hasattr(instance, "__dict__") or hasattr(cls, name):  # the class may have lost the slot
         object.__setattr__(instance, name, value)
+
+
+def _with_type_of(created: Any, decoded: object) -> object:
+    """Return a decoded value in the form that the model has created itself. Decoding turns a named tuple
+    into a tuple, a `Counter` into a dict, and a time zone into an offset.
+    """
+    if isinstance(created, _SIMPLIFIED_TYPES) and created == decoded:
+        return created
+    if isinstance(created, (defaultdict, Counter, OrderedDict)) and isinstance(decoded, dict):
+        mapping = created.copy()  # the original may be shared with other objects
+        mapping.clear()
+        mapping.update(decoded)
+        return mapping
+    return decoded
 
 
 def _is_state(cls: type, name: str) -> bool:
