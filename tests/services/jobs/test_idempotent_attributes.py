@@ -13,6 +13,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel, PrivateAttr, RootModel
+from sqlalchemy import ForeignKey, orm
+from sqlalchemy.ext.associationproxy import association_proxy
 
 import redbolt
 from redbolt import ResultUnavailable
@@ -150,3 +152,26 @@ def test_attributes_that_a_model_creates_keep_their_types(make_idempotent):
         assert result._opens.tzinfo == ZoneInfo("Europe/Berlin")
         assert str(result._fee) == "0.00"
         assert (result._visits["Ann"], result._visits["Bob"]) == (1, 0)
+
+
+class Row(orm.MappedAsDataclass, orm.DeclarativeBase):
+    pass
+
+
+class Tag(Row):
+    __tablename__ = "tags"
+    word: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+    post_id: orm.Mapped[int] = orm.mapped_column(ForeignKey("posts.id"))
+
+
+class Post(Row):
+    __tablename__ = "posts"
+    id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+    tags: orm.Mapped[list[Tag]] = orm.relationship()
+    words = association_proxy("tags", "word")
+
+
+def test_row_whose_association_proxy_was_read_comes_back(make_idempotent):
+    post = Post(1, [Tag("new", 1)])
+    assert post.words == ["new"]
+    assert make_idempotent(lambda _: post)().words == ["new"]

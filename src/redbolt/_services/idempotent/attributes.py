@@ -60,7 +60,7 @@ def _is_state(cls: type, name: str) -> bool:
     """Return whether an attribute is the object's own, and not managed by Python, SQLAlchemy or a descriptor
     such as `functools.cached_property`.
     """
-    if name.startswith(("__", "_sa_")):
+    if name.startswith(("__", "_sa_", "_AssociationProxy_")):
         return False
     member = getattr_static(cls, name, None)
     return isinstance(member, MemberDescriptorType) or not hasattr(type(member), "__get__")
