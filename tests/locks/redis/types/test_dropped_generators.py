@@ -2,6 +2,8 @@
 
 import asyncio
 import gc
+import os
+import threading
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 
@@ -164,3 +166,35 @@ def test_other_locks_start_no_thread(valkey, monkeypatch):
     list(use_lock() for _ in range(1))  # noqa: C400 - a function that a generator calls
     list(in_block(redbolt.Lock(valkey.url, "export", timeout=30)))
     assert not checks
+
+
+def fork():
+    if not (pid := os.fork()):
+        os._exit(0)
+    os.waitpid(pid, 0)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+@pytest.mark.parametrize("action", [fork, redbolt.close])
+def test_thread_ends_at_a_fork_or_close_unless_a_generator_holds_a_lock(valkey, monkeypatch, action):
+    def is_polling():
+        return any(thread.name == "redbolt-generators" for thread in threading.enumerate())
+
+    def sleep_until(deadline_ns, unless):
+        sleeps.append(unless)
+        real_sleep_until(deadline_ns, unless)
+
+    eventually(lambda: not is_polling())
+    sleeps = []
+    real_sleep_until = periodic_checks.sleep_until
+    monkeypatch.setattr(periodic_checks, "sleep_until", sleep_until)
+    monkeypatch.setattr(periodic_checks, "_POLL_INTERVAL_S", 5)
+    stream = in_block(redbolt.Lock(valkey.url, "export"))
+    next(stream)
+    eventually(lambda: len(sleeps) == 1)
+    fork()
+    eventually(lambda: len(sleeps) == 2)
+
+    stream.close()
+    action()
+    assert not is_polling()

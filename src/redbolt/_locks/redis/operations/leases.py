@@ -11,7 +11,7 @@ from typing import Any
 from redbolt._base import process
 from redbolt._base.clock import NEVER, now_ns
 from redbolt._base.tokens import new_token
-from redbolt._locks.holders import blocks, leak_warnings
+from redbolt._locks.holders import blocks, leak_warnings, periodic_checks
 from redbolt._locks.holders.blocks import Block, anchor_of_block, forget_block
 from redbolt._locks.holders.callers import (
     ANY_OWNER,
@@ -41,6 +41,7 @@ from redbolt._locks.redis.waiting.turn_limits import LONG_TURN_NS, MAX_HANDOFFS
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands
 from redbolt._redis.engine import Renewal, Settings, Votes
 from redbolt._redis.engine.drivers import FENCE_COMMAND_COUNT, LockSpec, RequestFields, Sender
+from redbolt._redis.engine.registry import on_close
 from redbolt._redis.engine.settings import Grant
 from redbolt._redis.protocol.commands import DELETE_RECEIPT
 from redbolt._redis.protocol.keys import related_key
@@ -639,3 +640,6 @@ def keep_for_retry(lock: RedisLock, lease: Lease) -> None:
         guard_renewal(lock, lease)
     elif not lock._is_per_caller:  # another thread has acquired the lock with this object
         _keep_expired_lease(lock, lease, current.owner)
+
+
+on_close(periodic_checks.end_if_idle)
