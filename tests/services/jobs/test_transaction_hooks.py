@@ -6,6 +6,7 @@ in django_cases.py and test_sqlalchemy_transactions.py.
 
 import inspect
 import os
+import subprocess
 import sys
 from types import SimpleNamespace
 
@@ -27,6 +28,9 @@ PARAMETERS = {
     "RootTransaction.close": "self",
     "NestedTransaction.rollback": "self",
     "NestedTransaction.close": "self",
+    "SessionTransaction._connection_for_bind": "self bind execution_options",
+    "SessionTransaction.commit": "self _to_root",
+    "SessionTransaction.close": "self invalidate",
     "Session._before_attach": "self state obj",
     "Session._flush": "self objects",
     "InstanceState._modified_event": "self dict_ attr previous collection is_userland",
@@ -96,4 +100,32 @@ def test_only_the_first_call_wraps_methods_and_its_own_commit_is_noticed(valkey,
     done = forked.run(
         command, preload=forked.DJANGO, env=dict(os.environ), capture_output=True, text=True, timeout=100
     )
+    assert done.returncode == 0, done.stderr
+
+
+IN_A_LISTENER = """
+import sys, redbolt, redbolt.compat
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.orm import Session
+
+url, name = sys.argv[1:]
+notify = redbolt.idempotent(url, "notify", node_timeout=10)(lambda: None)
+redbolt.compat.install()
+
+def listener(*_):
+    notify()
+
+engine = create_engine("sqlite://")
+engine.connect().close()
+event.listen(type(engine) if name == "do_execute" else Session, name, listener)
+with Session(engine) as session, session.begin():
+    session.execute(text("SELECT 1"))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["after_begin", "after_commit", "after_transaction_end", "do_execute"])
+def test_first_call_may_come_while_sqlalchemy_calls_its_listeners(valkey, event):
+    command = [sys.executable, "-c", IN_A_LISTENER, valkey.url, event]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stderr

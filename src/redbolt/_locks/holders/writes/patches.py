@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial, wraps
-from importlib import import_module
 from typing import Any
 
 __all__ = ["Patches"]
@@ -32,10 +31,9 @@ class Patches:
         self.wrapped.append((cls, name))
         self._changes.append(partial(setattr, cls, name, method))
 
-    def listen(self, cls: type, event: str, listener: Callable[..., None]) -> None:
-        """Add a listener for an event of SQLAlchemy. It precedes the program's listeners, which may raise."""
-        listen = import_module("sqlalchemy.event").listen
-        self._changes.append(partial(listen, cls, event, listener, insert=True))
+    def add(self, change: Callable[[], object]) -> None:
+        """Add any other change."""
+        self._changes.append(change)
 
     def apply(self) -> None:
         """Make the changes."""

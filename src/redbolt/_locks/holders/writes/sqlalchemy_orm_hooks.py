@@ -1,7 +1,8 @@
 """Reports the changes that SQLAlchemy's sessions have yet to flush, and the ends of their transactions.
 
-Events report the ends. Three private methods are wrapped, since no event of a session fires when an object
-is changed or marked as deleted, and none follows a flush that fails.
+Methods are wrapped, since no event of a session fires when an object is changed or marked as deleted, and
+none follows a flush that fails. Adding a listener would also fail each session that is calling that event's
+listeners just then, with "deque mutated during iteration".
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Container
 from importlib import import_module
-from typing import Any, Final, override
+from typing import Any, override
 
 from redbolt._locks.holders.writes.logs import current_logs, note_write
 from redbolt._locks.holders.writes.patches import Patches
@@ -22,17 +23,15 @@ from redbolt._locks.holders.writes.transactions import Transaction
 
 __all__ = ["patches"]
 
-_released_savepoints: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-
 
 def patches() -> Patches:
     """Return the hooks for SQLAlchemy's ORM."""
     orm = import_module("sqlalchemy.orm")
 
     hooks = Patches()
-    hooks.listen(orm.Session, "after_begin", _after_begin)
-    hooks.listen(orm.Session, "after_commit", _after_commit)
-    hooks.listen(orm.Session, "after_transaction_end", _after_transaction_end)
+    hooks.wrap(orm.SessionTransaction, "_connection_for_bind", _connect)
+    hooks.wrap(orm.SessionTransaction, "commit", _commit)
+    hooks.wrap(orm.SessionTransaction, "close", _close)
     hooks.wrap(orm.Session, "_before_attach", _add_or_delete)
     hooks.wrap(orm.Session, "_flush", _flush)
     hooks.wrap(orm.InstanceState, "_modified_event", _change)
@@ -110,28 +109,44 @@ def _flush(flush: Callable[..., None], session: Any, *args: Any, **kwargs: Any) 
         flush(session, *args, **kwargs)
 
 
-def _after_begin(_session: Any, transaction: Any, _connection: Any) -> None:
-    if transaction.parent is None:
+def _connect(connect: Callable[..., Any], transaction: Any, bind: Any, *args: Any, **kwargs: Any) -> Any:
+    is_new = bind not in transaction._connections
+    connection = connect(transaction, bind, *args, **kwargs)
+    if is_new and transaction.parent is None:
         _note_joins(transaction)
+    return connection
 
 
-def _after_commit(session: Any) -> None:
-    if changes := Transaction.find(session):
-        if savepoint := session.get_nested_transaction():
-            _released_savepoints.add(savepoint)
-        else:
-            changes.end(not _was_aborted(session))
+def _commit(commit: Callable[..., None], transaction: Any, *args: Any, **kwargs: Any) -> None:
+    try:
+        commit(transaction, *args, **kwargs)
+    except BaseException:
+        if _has_committed(transaction):  # an `after_commit` listener has raised, so no close follows
+            _note_end(transaction)
+        raise
 
 
-def _was_aborted(session: Any) -> bool:
+def _close(close: Callable[..., None], transaction: Any, *args: Any, **kwargs: Any) -> None:
+    try:
+        _note_end(transaction)  # a listener of the close may begin the next transaction
+    finally:
+        close(transaction, *args, **kwargs)
+
+
+def _note_end(transaction: Any) -> None:
+    changes = Transaction.find(transaction.session)
+    if changes is None or transaction._transaction_is_closed():
+        return
+    if transaction.parent is None:
+        changes.end(_has_committed(transaction) and not _was_aborted(transaction))
+    elif transaction.nested and not _has_committed(transaction):
+        changes.roll_back_to(transaction)
+
+
+def _has_committed(transaction: Any) -> bool:
+    return bool(transaction._state.name == "COMMITTED")
+
+
+def _was_aborted(root: Any) -> bool:
     """Return whether the database has answered one of the session's COMMITs with a rollback."""
-    entries = session.get_transaction()._connections.values()
-    return any(transaction in aborted_transactions for _, transaction, *_ in entries)
-
-
-def _after_transaction_end(session: Any, transaction: Any) -> None:
-    if changes := Transaction.find(session):
-        if transaction.parent is None:
-            changes.end(False)
-        elif transaction.nested and transaction not in _released_savepoints:
-            changes.roll_back_to(transaction)
+    return any(transaction in aborted_transactions for _, transaction, *_ in root._connections.values())
