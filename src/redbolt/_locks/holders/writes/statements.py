@@ -14,7 +14,7 @@ _READ: Final = re.compile(
     (?: SELECT | VALUES | SHOW | EXPLAIN | SET | BEGIN | SAVEPOINT | RELEASE | ROLLBACK
       | WITH (?! .* \b (?:INSERT|UPDATE|DELETE|MERGE) \b )
     ) \b
-    [^;]*+ [\s;]*+                         # no second statement
+    (?: [^;]++ | ;\s*' )*+ [\s;]*+         # no second statement; none starts with a quote
     """,
     re.IGNORECASE | re.DOTALL | re.VERBOSE,
 )
