@@ -371,3 +371,11 @@ async def test_async_job_with_its_lock_in_the_database(shop, engine, postgresql,
         await check_async_job(shop, engine, postgresql.url if servers == "url" else async_engine)
     finally:
         await async_engine.dispose()
+
+
+def test_call_does_not_list_all_changes_of_a_batch(shop, engine, monkeypatch):
+    for name in "new", "dirty", "deleted":
+        monkeypatch.delattr(Session, name)  # each copies its objects, so a batch would take quadratic time
+    with Session(engine) as session:
+        shop.payment()(session)
+        assert shop.state() == "withheld"

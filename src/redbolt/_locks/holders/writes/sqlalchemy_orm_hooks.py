@@ -52,7 +52,11 @@ class _Changes(Transaction):
 
     @override
     def has_writes(self, owner: Any) -> bool:
-        return bool(owner.new or owner.deleted or any(map(owner.is_modified, owner.dirty)))
+        # `new`, `deleted` and `dirty` copy their objects, so a batch of calls would take quadratic time.
+        if owner._new or owner._deleted:
+            return True
+        changed = (state.obj() for state in owner.identity_map._dirty_states())
+        return any(each is not None and owner.is_modified(each) for each in changed)
 
     @override
     def is_used_by(self, argument: object) -> bool:
