@@ -211,6 +211,21 @@ def test_acquire_without_a_reply_leaves_no_note(decorator, proxy, valkey, clock)
     eventually(lambda: not raw(valkey, "EXISTS", NOTE_KEY, LOCK_KEY))
 
 
+@pytest.mark.slow
+def test_caller_that_retries_its_acquire_does_not_keep_its_note(decorator, proxy, valkey):
+    pay = decorator(client=proxy.url)(lambda order_id: "paid")
+    pay(1)
+    proxy.drop_reply("SET")
+    calling = InBackground(lambda: pay(17))
+    eventually(lambda: raw(valkey, "EXISTS", NOTE_KEY))
+    raw(valkey, "SET", LOCK_KEY, "other")  # so that it goes on waiting
+
+    eventually(lambda: not raw(valkey, "EXISTS", NOTE_KEY), 20)
+    proxy.reset_connections()
+    raw(valkey, "DEL", LOCK_KEY)
+    assert calling.result(30) == "paid"
+
+
 def test_task_that_is_cancelled_in_its_acquire_leaves_no_note(decorator, proxy, valkey):
     @decorator(client=proxy.url, node_timeout=20)
     async def pay(order_id):

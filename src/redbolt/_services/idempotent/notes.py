@@ -77,12 +77,10 @@ class Note:
         self._generation = process.generation
 
     def send_with_acquire(self, tx: BlockTransaction[bytes]) -> None:
-        """Have the request that acquires the lock write the note too. ``tx`` must read `key`."""
-        tx._call.use_token(self._token)
-        # The undo of a rejected grant would leave the note for other callers to find, so `check` sends it.
-        if not _may_reject_grants(self._lock):
-            keys = self._lock._server_key, self._record_key, self.key
-            tx._call.run_with_acquire((b"EVAL", _NOTE_SCRIPT, b"3", *keys, self._token, self._keep_ms))
+        """Have the first attempt to acquire the lock write the note too. ``tx`` must read `key`."""
+        keys = self._lock._server_key, self._record_key, self.key
+        command = b"EVAL", _NOTE_SCRIPT, b"3", *keys, self._token, self._keep_ms
+        tx._call.run_with_acquire(self._token, command, undo=self.drop)
 
     def check(self, tx: BlockTransaction[bytes], engine: Sender) -> Operation[bytes | None]:
         """Make sure that the server has this note. If it has another run's, return a record that says so.
@@ -92,10 +90,16 @@ class Note:
         """
         # Unlike `tx[key]`, this lets the commit succeed if the note expires during the run.
         noted = parse_note(tx._require_open()[GET, self.key])
+        token = tx._locks.lease.value
+        if noted is not None and noted.token == token:
+            return None
         if noted is not None:
-            return None if noted.token == self._token else _unfinished_record(noted.origin)
+            if noted.token == self._token:  # its grant came too late to be used
+                self.drop(engine)
+            return _unfinished_record(noted.origin)
 
-        # The acquire did not carry the note, a proxy has reordered the commands, or the slot is moving.
+        # A later attempt has got the lock, a proxy has reordered the commands, or the slot is moving.
+        self._token = token
         name = self._lock._server_key
         errors = self._lock._lock_errors
         try:
@@ -141,13 +145,6 @@ class Recheck:
             return record
         yield Sleep(now + _RECHECK_INTERVAL_NS)
         return None
-
-
-def _may_reject_grants(lock: SyncLock | AsyncLock) -> bool:
-    """Return whether the lock undoes grants of a healthy server: for too few replicas, or after a restart."""
-    profile = lock._lock_profile
-    options = profile.raw_options
-    return bool(options["replicas"] or options["restart_grace"] or profile.nodes[0].restart_grace)
 
 
 def _unfinished_record(origin: str | None) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, override
 
 from redbolt._base.arguments import Seconds, check_bool
 from redbolt._base.log import warn_once
@@ -15,6 +15,7 @@ from redbolt._locks.redis.transaction.commands import GET, Item
 from redbolt._locks.redis.transaction.keys import DataKeys
 from redbolt._locks.redis.waiting.waiter import PipelinedCommands
 from redbolt._redis.clients.key_names import PLAIN_KEY_FORM, KeyForm
+from redbolt._redis.engine.drivers import Sender
 from redbolt._redis.protocol.keys import check_braces
 from redbolt._redis.protocol.packing import pack_command
 
@@ -81,6 +82,7 @@ class TransactionCall:
         "locks",
         "options",
         "string_items",
+        "undo",
     )
 
     locks: Sequence[RedisLock]
@@ -123,6 +125,7 @@ class TransactionCall:
         )
 
         self.count = len(self.items)
+        self.undo: Callable[[Sender], None] | None = None
 
         self.decode = decode is not None and check_bool(decode, "decode")
         for lock in locks:
@@ -134,15 +137,17 @@ class TransactionCall:
             if form.compresses and keys:
                 warn_once(_COMPRESSION_WARNING)
 
-    def use_token(self, token: bytes) -> None:
-        """Acquire a single lock with this token."""
-        self.options = (self.options or self.locks[0]._acquire_options())._replace(token=token)
+    def run_with_acquire(
+        self, token: bytes, command: tuple[bytes, ...], undo: Callable[[Sender], None]
+    ) -> None:
+        """Make the first attempt on a single lock with this token, and send a command before its reads.
 
-    def run_with_acquire(self, command: tuple[bytes, ...]) -> None:
-        """Send a command between each attempt to acquire a single lock and the reads.
-
-        The command also runs if the attempt fails. If the reads have to be repeated, it is not.
+        The command also runs if that attempt fails, and with later ones. ``undo`` is called if the first
+        attempt is undone.
         """
+        # With a token, the acquire skips its fast path, which would choose another.
+        self.options = (self.options or self.locks[0]._acquire_options())._replace(token=token)
+        self.undo = undo
         self.commands = pack_command(command) + self.commands
         self.count += 1
 
@@ -190,3 +195,10 @@ class WaitingTransaction(PipelinedCommands):
         self.count = call.count
         self.call = call
         self.update = update
+        if call.undo is not None and call.options is not None:
+            self.first_token = call.options.token
+
+    @override
+    def undo(self, engine: Sender) -> None:
+        if self.call.undo is not None:
+            self.call.undo(engine)

@@ -27,11 +27,13 @@ class PipelinedCommands:
     Attributes:
         commands, count: the packed commands and their number.
         token, votes: the token that the request wrote, and its votes. The pipelined replies come last.
+        first_token: the token of the first attempt, if the commands name it. Later attempts have new ones.
         run: set if the lock holder has run the waiter's ``update`` function on its behalf. The waiter may
             then no longer need the lock.
     """
 
     token = b""
+    first_token: bytes | None = None
     votes: Votes | None = None
     run: Run | None = None
 
@@ -43,6 +45,9 @@ class PipelinedCommands:
         """Store the token that the request wrote, and the servers' replies."""
         self.token = token
         self.votes = votes
+
+    def undo(self, engine: Sender) -> None:
+        """Undo what the commands have written under `first_token`, since that attempt was undone."""
 
 
 class Waiter:
