@@ -38,7 +38,7 @@ def imports_of(function: Callable[..., Any]) -> list[ImportStatement]:
     function = inspect.unwrap(getattr(function, "func", function))
     if not hasattr(function, "__code__"):
         return []
-    package = function.__globals__.get("__package__")
+    package = getattr(function.__globals__.get("__spec__"), "parent", None)
     statements = []
     for module, names in import_statements(function.__code__):
         with suppress(ImportError):  # a relative import outside a package
