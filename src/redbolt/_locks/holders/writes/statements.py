@@ -11,7 +11,8 @@ __all__ = ["may_write"]
 _READ: Final = re.compile(
     r"""
     (?: [\s(] | /\*.*?\*/ | --[^\n]* )*+   # white space, parentheses and comments
-    (?: SELECT | VALUES | SHOW | EXPLAIN | SET | BEGIN | SAVEPOINT | RELEASE | ROLLBACK
+    (?: SELECT | VALUES | SHOW | EXPLAIN | DESCRIBE | SET | BEGIN | SAVEPOINT | RELEASE | ROLLBACK
+      | PRAGMA (?! .* = )
       | WITH (?! .* \b (?:INSERT|UPDATE|DELETE|MERGE) \b )
     ) \b
     (?: [^;]++ | ;\s*' )*+ [\s;]*+         # no second statement; none starts with a quote
