@@ -6,6 +6,8 @@ import sys
 from dataclasses import asdict, dataclass, make_dataclass
 from enum import Enum
 from functools import partial
+from importlib.machinery import ModuleSpec
+from importlib.util import module_from_spec
 from types import ModuleType
 from typing import TYPE_CHECKING
 from uuid import uuid4
@@ -243,7 +245,7 @@ def shop(tmp_path, monkeypatch):
 
 
 def function_with(body, package):
-    namespace = {"__name__": f"{package}.views", "__package__": package}
+    namespace = vars(module_from_spec(ModuleSpec(f"{package}.views", None))).copy()
     exec(f"def pay():\n {body}\n raise AssertionError('ran again')", namespace)
     return namespace["pay"]
 
