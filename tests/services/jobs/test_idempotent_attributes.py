@@ -1,7 +1,7 @@
 """A result's attributes beside its fields come back, or the first call names them."""
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -175,3 +175,29 @@ def test_row_whose_association_proxy_was_read_comes_back(make_idempotent):
     post = Post(1, [Tag("new", 1)])
     assert post.words == ["new"]
     assert make_idempotent(lambda _: post)().words == ["new"]
+
+
+class Groups(defaultdict):
+    def __init__(self):
+        super().__init__(list)
+
+
+class Recent(OrderedDict):
+    def __init__(self, limit):
+        super().__init__()
+        self.limit = limit
+
+
+class Basket(BaseModel):
+    _groups: Any = PrivateAttr(default_factory=Groups)
+    _recent: Any = PrivateAttr(default_factory=lambda: Recent(5))
+
+
+def test_mapping_with_its_own_constructor_keeps_its_type(make_idempotent):
+    basket = Basket()
+    basket._groups["fruit"].append("fig")
+    basket._recent["fig"] = 1
+    fill = make_idempotent(lambda _: basket)
+    for result in (fill(), fill()):
+        assert (result._groups["fruit"], result._groups["bread"]) == (["fig"], [])
+        assert (result._recent, result._recent.limit) == ({"fig": 1}, 5)

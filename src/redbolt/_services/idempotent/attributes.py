@@ -49,11 +49,21 @@ def _with_type_of(created: Any, decoded: object) -> object:
     if isinstance(created, _SIMPLIFIED_TYPES) and created == decoded:
         return created
     if isinstance(created, (defaultdict, Counter, OrderedDict)) and isinstance(decoded, dict):
-        mapping = created.copy()  # the original may be shared with other objects
-        mapping.clear()
+        mapping = _empty_copy(created)  # the original may be shared with other objects
         mapping.update(decoded)
         return mapping
     return decoded
+
+
+def _empty_copy(mapping: Any) -> Any:
+    """Return an empty mapping with the same settings. `copy` fails if a subclass takes other arguments."""
+    cls: Any = type(mapping)
+    empty = cls.__new__(cls)
+    if hasattr(mapping, "__dict__"):
+        vars(empty).update(vars(mapping))
+    if isinstance(mapping, defaultdict):
+        empty.default_factory = mapping.default_factory
+    return empty
 
 
 def _is_state(cls: type, name: str) -> bool:
