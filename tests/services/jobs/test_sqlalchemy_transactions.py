@@ -188,6 +188,13 @@ def test_failing_listener_after_the_commit_keeps_the_result(shop, engine):
     assert shop.state() == "stored"
 
 
+def test_commit_does_not_count_for_what_its_listener_adds(shop, engine):
+    with Session(engine) as session:
+        event.listen(session, "after_commit", shop.payment())
+        session.commit()
+    assert shop.state() == "unknown"
+
+
 def test_close_of_an_earlier_transaction_changes_nothing(shop, engine):
     with engine.connect() as connection:
         earlier = connection.begin()

@@ -84,8 +84,18 @@ def _joins_a_transaction(session: Any) -> bool:
 
 
 def _note_change(session: Any) -> None:
-    if session is not None and not _joins_a_transaction(session):
+    if session is None or _joins_a_transaction(session):
+        return
+    root = session.get_transaction()
+    if root is None or not _has_committed(root):
         note_write(_Changes.of(session))
+        return
+
+    # The change of an `after_commit` listener is too late for that commit.
+    _note_end(root)
+    changes = _Changes.of(session)
+    changes.doom()
+    note_write(changes)
 
 
 def _add_or_delete(attach: Callable[..., bool], session: Any, *args: Any) -> bool:
