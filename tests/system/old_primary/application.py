@@ -130,7 +130,8 @@ class Application:
         """Return a call that asks for a lock or an item, and returns whether it was granted."""
         waiting = {"blocking": blocking_timeout is not None, "blocking_timeout": blocking_timeout}
         if self.kind == "Stock":
-            stock = self._module.Stock(self.client, TAG, **self._node_timeout())
+            # The new primary has none of the old one's data.
+            stock = self._module.Stock(self.client, TAG, fail_on_data_loss=False, **self._node_timeout())
             take = partial(stock.take, {name.removeprefix(TAG): 1}, id=uuid4().hex)
             return partial(_take_in_task if self._loop else _take, take)
         lock = self.lock(name, **waiting)

@@ -56,7 +56,8 @@ MODULES_WITHOUT_REQUESTS = {
     "errors", "lease", "local", "monitoring", "opentelemetry", "prometheus", "pytest_plugin",
 }  # fmt: skip
 WITHOUT_REQUESTS = {
-    "Admission", "Count", "EngineChoice", "Field", "Grant", "Holder", "Member", "Order", "engine",
+    "Admission", "Count", "Differences", "EngineChoice", "Field", "Grant", "Holder", "Member", "Order",
+    "engine",
     "admin.Held", "admin.Result", "admin.Usage",
     "sql.Lost", "zookeeper.Lost",
     "Lease", "Lost", "Node", "Retry",

@@ -210,7 +210,7 @@ def from_a_factory(scene, method, arguments=()):
 def factory_as_the_server(scene):
     factory = scene.api.connect(scene.servers, **scene.options)
     kind = scene.api.Lock if scene.servers == scene.url else scene.api.RedLock
-    lock = kind(factory, NAME, blocking_timeout=0)
+    lock = kind(factory, NAME, scene.options.get("timeout"), blocking_timeout=0)
     scene.begin_fault()
     scene.take(lock)
 
