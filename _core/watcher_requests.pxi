@@ -18,6 +18,7 @@ cdef enum:
     WATCHER = 2     # only the watcher has used the set
 
 cdef int64_t BORROWED_TIMEOUT_NS = _replica_watcher.BORROWED_TIMEOUT_NS
+cdef int64_t OVERDUE_NS = _replica_watcher.OVERDUE_NS
 
 
 cdef void start_watcher_during(Request* r) noexcept nogil:
@@ -38,6 +39,14 @@ cdef inline bint is_query_wanted(const Request* r) noexcept nogil:
     if r.query_blocks and rb_load64(&node.full_since_ns):
         return False
     return rb_load64(&node.watcher) == r.watcher and rb_load(&node.address_version) == r.query_version
+
+
+cdef inline void note_if_overdue(const Request* r) noexcept nogil:
+    """Have the next connection look up the host name, if the server has fallen silent."""
+    cdef NodeState* node = r.engine.node[0]
+    cdef int64_t overdue_ns = r.started_ns + OVERDUE_NS + (FAR_NS if r.query_blocks else 0)
+    if node.discovery == NULL and rb_now_ns() >= overdue_ns:
+        node.needs_lookup = True
 
 
 cdef void run_query(Request* r) noexcept nogil:

@@ -65,6 +65,8 @@ SAMPLE = parse_cases(
 EXTRA_CASES = parse_cases(
     "harmless_dns_to_replica-redis-Lock-holds-nonblocking-busy-pure-threads",
     "harmless_failed_connect-redis-Lock-burst-nonblocking-busy-native-threads",
+    "name_moves_silent-redis-Lock-quiet-nonblocking-idle-native-threads",
+    "name_moves_silent-redis-Lock-quiet-nonblocking-idle-pure-threads",
     "name_moves_dead-redis-Lock-forks-nonblocking-idle-pure-threads",
     "restart-redis-Lock-repeats_release-nonblocking-busy-native-tasks",
     "silence-redis-InstalledWithToken-quiet-blocking-busy-native-tasks",
