@@ -12,7 +12,8 @@ from redbolt.local import LocalCluster, LocalNodes, LocalSentinels
 from tests.support.clients import eventually, raw
 from tests.support.command_line import invoke
 from tests.support.other_servers import kvrocks  # noqa: F401
-from tests.support.replicas import FORBIDDEN_INFO, HIDDEN_REPLICAS, SERVER_OPTIONS, Primary, kvrocks_replica
+from tests.support.replicas import HIDDEN_REPLICAS, SERVER_OPTIONS, Primary, kvrocks_replica
+from tests.support.script_editor import FORBIDDEN_INFO
 from tests.support.twemproxy import sharding_proxy
 
 SLOW_HINT = "a replica takes"

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.support.clients import eventually
-from tests.support.replicas import FORBIDDEN_INFO, HIDDEN_REPLICAS, warnings_with
+from tests.support.replicas import HIDDEN_REPLICAS, warnings_with
+from tests.support.script_editor import FORBIDDEN_INFO
 from tests.system.replicas.calls import LEASE, use
 
 
